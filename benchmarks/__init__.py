@@ -1,1 +1,1 @@
-"""Side-by-side figures: each module prints a table and writes one flat JSON object of numbers."""
+"""Performance benchmarks. Each module prints a table and writes one flat JSON object of numbers."""

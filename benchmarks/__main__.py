@@ -1,10 +1,10 @@
-"""Run the benchmarks of `make bench` one after another, each within a deadline of its own.
+"""Run the benchmarks of `make bench` in sequence, each with its own deadline.
 
-    python -m benchmarks                      all of them; figures go to runs/bench/NAME.json
-    python -m benchmarks train predict        these
-    python -m benchmarks --quick              smaller runs, to see that they work
+    python -m benchmarks                      run all, and write results to runs/bench/NAME.json
+    python -m benchmarks train predict        run only these
+    python -m benchmarks --quick              run smaller versions as a smoke test
 
-It ends with 1 where one failed or took too long; the others still run.
+If a benchmark fails or times out, the others still run, and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ def run(command: Sequence[str], deadline_s: float, grace_s: float = _GRACE_S) ->
         try:
             code = process.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            return f"did not end within {deadline_s:g} s; try --quick, or a longer --deadline"
+            return f"did not finish within {deadline_s:g} s; try --quick, or a longer --deadline"
         else:
-            return f"ended with {code}" if code else None
+            return f"exited with code {code}" if code else None
         finally:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.send_signal(signal.SIGINT)
@@ -73,12 +73,26 @@ def main() -> None:
         "python -m benchmarks", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(NAMES))
-    parser.add_argument("--quick", action="store_true", help="smaller runs; figures mean little")
-    parser.add_argument("--deadline", type=float, default=DEADLINE_S, metavar="S", help="of each")
-    parser.add_argument("--out", type=Path, default=Path("runs/bench"), help="for the figures")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run smaller versions as a smoke test; their results are unreliable",
+    )
+    parser.add_argument(
+        "--deadline",
+        type=float,
+        default=DEADLINE_S,
+        metavar="S",
+        help="time limit for each benchmark",
+    )
+    parser.add_argument(
+        "--out", type=Path, default=Path("runs/bench"), help="directory for the results"
+    )
     options = parser.parse_args()
     if unknown := set(options.names) - set(NAMES):
-        parser.error(f"there is no {', '.join(sorted(unknown))}; choose of {', '.join(NAMES)}")
+        parser.error(
+            f"unknown benchmark {', '.join(sorted(unknown))}; choose from {', '.join(NAMES)}"
+        )
     ends = []
     for name in options.names or NAMES:
         say(f"\n== {name}")

@@ -1,9 +1,9 @@
-"""Memory of a replica of 5 million rows with four processes that answer, against one that does it all.
+"""Compare the memory of a 5-million-row replica with four serving processes and with a single process.
 
     python -m benchmarks.answering [--quick] [--json FILE]
 
-DeepFM, vectors of 16, float32. Together the processes predict for every row, 10,000 candidates at a time. Counted is the
-proportional set size of all processes: memory that several map counts once. --quick takes 200,000 rows.
+The model is a float32 DeepFM of dimension 16. The processes together score every row, 10,000 candidates at a time.
+Memory is the total proportional set size, so shared pages count once. --quick uses 200,000 rows.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def main() -> None:
     for processes in (1, PROCESSES):
         found = measured(processes, rows)
         figures[f"rss_{processes}_mb"] = sum(found) / 1e6
-        say(f"{processes} answering: {', '.join(f'{one / 1e6:,.0f}' for one in found)} MB")
+        say(f"{processes} serving processes: {', '.join(f'{one / 1e6:,.0f}' for one in found)} MB")
     figures["shared_rss_ratio"] = figures[f"rss_{PROCESSES}_mb"] / figures["rss_1_mb"]
     finish(options, figures)
 

@@ -1,4 +1,4 @@
-"""A DeepFM job that saves its shards, their rows, and endless batches: ids drawn by popularity."""
+"""A DeepFM job with checkpoints, its rows, and endless batches of IDs sampled by popularity."""
 
 from __future__ import annotations
 

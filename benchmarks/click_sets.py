@@ -1,6 +1,6 @@
-"""Streams of clicks and ratings, public and made up, as tables that any learner can be given.
+"""Public and synthetic click and rating datasets, as tables that any library can train on.
 
-Public ones are read where TRILITH_DATA points, and are left out where they are absent.
+Public datasets are read from TRILITH_DATA, and are skipped if they are missing.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
-"""What a cluster costs: one job in one process, and spread over processes of a Ray cluster.
+"""Measure the overhead of a Ray cluster compared with a single process.
 
     python -m benchmarks.cluster [--quick] [--json FILE]      (needs the bench extra)
 
-DeepFM over 26 fields of ids and 13 numbers, dim 16, MLP 256-128, AdaGrad, batches of 4,096, the same
-job file each time: in one process, on one worker and one shard, on two and two. The cluster is three
-Ray nodes on this machine, so all processes share its cores: on two cores a worker and a shard have one
-each, two and two have half of one. Turns alternate, and rates are taken over the middle of each.
-Sealing and saving are on everywhere, once a second. Then: where the time goes, by what a worker waits
-for and by the processor time of each kind of process.
+The job trains DeepFM (26 categorical and 13 numeric features, dimension 16, MLP 256-128) with AdaGrad in batches of 4,096,
+and saves a checkpoint every second. It runs in one process, with one worker and one shard, and with two of each.
+The three Ray nodes share this machine's cores. The runs alternate, and each rate is measured in the middle of a run.
+The output also breaks down each worker's waiting time and the CPU time of each kind of process.
 """
 
 from __future__ import annotations
@@ -123,7 +121,7 @@ class Watch:
 
     def _ends(self) -> tuple[tuple[float, int, Usage], tuple[float, int, Usage]]:
         if self.begun is None or self.ended is None:
-            raise RuntimeError("the stream is too short for a rate; make it longer")
+            raise RuntimeError("the stream is too short to measure a rate; use more records")
         return self.begun, self.ended
 
 
@@ -201,7 +199,7 @@ def three_nodes() -> Iterator[str]:
 def tell_stages(name: str, watch: Watch) -> None:
     """What a worker waits for, and what each kind of process takes of the processor."""
     cpu_s, wire_bytes = watch.per_example()
-    table = Table(title=f"{name}: where the time goes", title_justify="left")
+    table = Table(title=f"{name}: time breakdown", title_justify="left")
     for heading in ("", "share of a worker's time"):
         table.add_column(heading)
     total = sum(watch.stages.values()) or 1.0
@@ -209,7 +207,7 @@ def tell_stages(name: str, watch: Watch) -> None:
         table.add_row(stage, f"{spent_s / total:.0%}")
     console = Console()
     console.print(table)
-    table = Table(title="processor time of an example", title_justify="left")
+    table = Table(title="CPU time per example", title_justify="left")
     for heading in ("processes", "microseconds"):
         table.add_column(heading)
     for kind, spent_s in cpu_s.items():

@@ -1,4 +1,4 @@
-"""The commands that benchmarks.train compares, each a process of its own: `trilith train` and Vowpal Wabbit."""
+"""Run `trilith train` and Vowpal Wabbit as subprocesses for benchmarks.train."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _timed(command: Sequence[str]) -> tuple[float, str]:
     done = subprocess.run(command, capture_output=True, text=True, timeout=_DEADLINE_S, check=False)
     took_s, said = time.perf_counter() - began_s, done.stderr + done.stdout
     if done.returncode:
-        raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}:\n{said}")
+        raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}:\n{said}")
     return took_s, said
 
 

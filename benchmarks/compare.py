@@ -1,13 +1,13 @@
-"""Comparing: eight settings of a job by `trilith compare --all`, against eight runs of `trilith train`.
+"""Time `trilith compare --all` on eight configurations against eight runs of `trilith train`.
 
     python -m benchmarks.compare [--quick] [--json FILE] [--models logistic,fm]
 
-A click log of 39 fields (26 categories, 13 numbers) in a Parquet file, and a job for each kind of model that sets nothing but what is
-compared. Both ways are commands, with the start of their processes, on all processors. A run alone may use several, too.
-Neither compares the live model with a frozen one.
+The data is a Parquet click log with 26 categorical and 13 numeric features. Jobs use defaults except for the compared setting.
+Both commands may use all CPUs, and times include startup. Neither compares the live model with a frozen one.
+The benchmark fails unless each configuration has the same digest in both commands.
 
-compare_vs_single_MODEL: seconds of the comparison over those of the eight runs. compare_vs_single: the same of all three models
-together. compare_vs_single_processor: of the seconds of processor that both took; it holds on a busy machine, too. Ends with an error unless each setting has the same hash of all that was learned both ways.
+compare_vs_single_MODEL: wall time of the comparison relative to the eight runs. compare_vs_single: the same for all three models.
+compare_vs_single_processor: the same in CPU time, which is also valid on a busy machine.
 """
 
 from __future__ import annotations
@@ -124,9 +124,9 @@ def measure(folder: Path, model: str, examples: int) -> tuple[F64, F64]:
         write_job(job, sections, key, value)
         alone += cost("train", job, *wanted)
         if json.loads(found.read_text())["digest"] != digests[value]:
-            raise RuntimeError(f"{model}, {key}={value}: not the same model as alone")
+            raise RuntimeError(f"{model}, {key}={value}: the model differs from a standalone run")
     say(
-        f"{model:10} compared {compared[0]:6.1f} s ({compared[1]:.1f} of processor), alone {alone[0]:6.1f} s "
+        f"{model:10} compared {compared[0]:6.1f} s ({compared[1]:.1f} s CPU), separate runs {alone[0]:6.1f} s "
         f"({alone[1]:.1f})"
     )
     return compared, alone
@@ -135,9 +135,15 @@ def measure(folder: Path, model: str, examples: int) -> tuple[F64, F64]:
 def main() -> None:
     """Measure and report."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="a smaller run; figures mean little")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
-    parser.add_argument("--models", default=",".join(MODELS), help="which, with commas between")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a smaller version as a smoke test; its results are unreliable",
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
+    parser.add_argument("--models", default=",".join(MODELS), help="comma-separated models to run")
     options = parser.parse_args()
     figures: Figures = {}
     totals = np.zeros((2, 2))

@@ -228,7 +228,9 @@ def main() -> None:
     parser.add_argument("--shards", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=100.0, help="how long to measure")
     parser.add_argument("--quick", action="store_true", help="8 workers, 2 shards, 5 seconds")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     given = parser.parse_args()
     sys.setswitchinterval(0.05)  # This process has a thread for each worker.
     size = (8, 2, 5.0) if given.quick else (given.workers, given.shards, given.seconds)

@@ -1,12 +1,12 @@
-"""Defaults: jobs that say nothing of how to learn, against Vowpal Wabbit's, on seven streams.
+"""Compare Trilith's default settings with Vowpal Wabbit's on seven streams.
 
     python -m benchmarks.defaults [--quick] [--json FILE] [--models fm,deepfm] [--streams globo]
                                                                 (needs the bench extra and TRILITH_DATA)
 
-Each job file names its features and its model, and has no section tables, train or dense. MODEL_STREAM is its
-progressive log loss over that of the better of `vw` and `vw --ftrl` with the same features (22 bits, so that
-nothing collides); below 1 is better. MODEL_STREAM_calibration is over the second half: clicks predicted for
-each that came. MODEL_STREAM_counted, with --statistics, is the log loss with `statistics: auto` over that without.
+The job files have no tables, train or dense section. MODEL_STREAM is the progressive log loss relative to the better of
+`vw` and `vw --ftrl`, with the same features and 22 bits to avoid collisions; lower is better.
+MODEL_STREAM_calibration is predicted over actual clicks in the second half of the stream.
+With --statistics, MODEL_STREAM_counted is the log loss with `statistics: auto` relative to no statistics.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def run_ours(job: Path) -> tuple[float, float]:
     with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=watch) as run:
         done = run.run()
     if done.log_loss is None:
-        raise RuntimeError(f"{plan.name} learned from nothing")
+        raise RuntimeError(f"{plan.name} trained on no examples")
     half = done.examples // 2
     clicks, expected = np.concatenate(labels)[half:], np.concatenate(predicted)[half:]
     return done.log_loss, float(expected.sum(dtype=np.float64) / max(clicks.sum(), 1))
@@ -135,11 +135,17 @@ def measure(
 def main() -> None:
     """Run it."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help=f"{QUICK_RECORDS:,} examples of each")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--quick", action="store_true", help=f"use only {QUICK_RECORDS:,} examples of each stream"
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     parser.add_argument("--models", default=",".join(MODELS), help="comma-separated")
     parser.add_argument("--streams", default=",".join(STREAMS), help="comma-separated")
-    parser.add_argument("--statistics", action="store_true", help="also with statistics: auto")
+    parser.add_argument(
+        "--statistics", action="store_true", help="also run each job with statistics: auto"
+    )
     arguments = parser.parse_args()
     check_installed(("vowpalwabbit",))
     figures: Figures = {}
@@ -148,7 +154,7 @@ def main() -> None:
             try:
                 stream = STREAMS[name]()
             except (OSError, ValueError) as error:
-                say(f"{name} is left out: {error}")
+                say(f"{name} is skipped: {error}")
                 continue
             if arguments.quick:
                 stream = type(stream)(

@@ -1,10 +1,9 @@
-"""What serving rows in fewer bytes costs: memory, and quality on ratings that come after those learned from.
+"""Measure the memory and prediction quality of quantized serving weights.
 
     python -m benchmarks.encodings [--quick] [--json FILE]     (needs TRILITH_DATA)
 
-Trains the job files of examples/ on the first nine tenths of MovieLens 1M, then predicts the last tenth from replicas
-that keep the weights as float32, float16, int8 and q2.13. weight_bytes: of a row's weights; row_bytes: with its fid and its
-entry in the index. --quick trains on a tenth.
+The jobs in examples/ train on the first 90% of MovieLens 1M. Replicas predict the rest with float32, float16, int8 and q2.13
+weights. weight_bytes is the size of a row's weights, and row_bytes adds its key and index entry. --quick trains on 10%.
 """
 
 from __future__ import annotations
@@ -85,7 +84,7 @@ def run(model: str, learned: int, figures: Figures) -> None:
             figures[f"{name}_log_loss"] = float(-np.log(likely).mean())
             say(
                 f"{model:7} {encoding:8} {figures[f'{name}_weight_bytes']:4.0f} bytes of weights, "
-                f"{figures[f'{name}_row_bytes']:4.0f} a row   AUC {figures[f'{name}_auc']:.5f}   "
+                f"{figures[f'{name}_row_bytes']:4.0f} per row   AUC {figures[f'{name}_auc']:.5f}   "
                 f"log loss {figures[f'{name}_log_loss']:.5f}"
             )
     for encoding in get_args(ServedAs)[1:]:

@@ -111,7 +111,7 @@ def _measure(optimizer: Optimizer, rows: int, turns: int) -> Figures:
             case = f"{optimizer.name}_{replicas}x{parts}"
             for name, (n_bytes, replica_s, shard_s) in (("whole", whole), ("selected", selected)):
                 say(
-                    f"{case:14} {name:9} a row: {n_bytes:6.1f} bytes and {replica_s * 1e9:4.0f} ns for each "
+                    f"{case:14} {name:9} per row: {n_bytes:6.1f} bytes and {replica_s * 1e9:4.0f} ns for each "
                     f"replica, {shard_s * 1e9:5.0f} ns for the shard"
                 )
             figures[f"{case}_whole_bytes_per_row"] = whole[0]

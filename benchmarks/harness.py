@@ -1,4 +1,4 @@
-"""What every benchmark shares: its arguments, its JSON file, and how it takes times."""
+"""Shared helpers for benchmarks: arguments, JSON output and timing."""
 
 from __future__ import annotations
 
@@ -32,8 +32,14 @@ class Options:
 def parse_options(description: str, needs: Sequence[str] = ()) -> Options:
     """--quick and --json FILE from the command line. needs: see check_installed."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--quick", action="store_true", help="a smaller run; figures mean little")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a smaller version as a smoke test; its results are unreliable",
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     arguments = parser.parse_args()
     check_installed(needs)
     return Options(quick=arguments.quick, json=arguments.json)

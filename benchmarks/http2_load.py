@@ -1,8 +1,7 @@
-"""Calls to a gRPC server at any rate, for a tenth of what gRPC's own client costs.
+"""A gRPC load generator that needs one tenth of the CPU of gRPC's own client.
 
-A Python program that calls through gRPC is busy with 5,000 calls a second. Then it measures itself: it sends late, and
-notices answers late. This one writes frames of HTTP/2 that were encoded before, and of what comes back looks at no more
-than it counts. Like PredictClient, it sends nothing again that was refused.
+gRPC's Python client saturates at 5,000 calls per second, and then measures its own delays. This client sends pre-encoded
+HTTP/2 frames and parses only enough to count responses. Like PredictClient, it does not resend rejected requests.
 """
 
 from __future__ import annotations

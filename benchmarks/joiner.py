@@ -1,6 +1,6 @@
-"""The online joiner: events a second in memory and with impressions on disk, and what waiting ones take.
+"""Measure the joiner's throughput in memory and on disk, and the memory of pending impressions.
 
-Impressions have 30 features and are shown eight to a request; one action comes for every ten of them.
+Each request shows eight impressions with 30 features. One impression in ten gets an action.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ def joining(*, quick: bool, figures: Figures) -> None:
     rounds, chunks = (1, 20) if quick else (3, 150)
     _in_memory(1)
     spilled(10)
-    say("a million impressions that wait")
+    say("a million pending impressions")
     figures["joiner_pending_million_mb"] = _pending_bytes(20 if quick else 123) / 1e6
     say("joining in memory")
     figures["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])

@@ -1,11 +1,10 @@
-"""Labels that are numbers against Vowpal Wabbit, and labels that one model learns together against one alone.
+"""Compare regression quality with Vowpal Wabbit, and multi-task models with single-task models.
 
     python -m benchmarks.labels [--quick] [--json FILE]             (needs the bench extra and TRILITH_DATA)
 
-Job files that name features, model and label, and nothing of how to learn; each example is predicted before it is learned.
-MODEL_STREAM is the progressive error over that of `vw`, by the same loss with the same features: the root mean squared error
-of ratings, the Poisson deviance of counts and times. Below 1 is better. heads_vs_alone: log loss of likes that are learned
-together with the ratings, over that of likes alone; experts_vs_alone: with three experts.
+The jobs use default training settings. MODEL_STREAM is the progressive error relative to `vw` with the same loss and features:
+RMSE for ratings, and Poisson deviance for counts and times. Lower is better. heads_vs_alone is the log loss of likes trained
+jointly with ratings, relative to likes alone. experts_vs_alone is the same with three experts.
 """
 
 from __future__ import annotations
@@ -94,7 +93,7 @@ def times() -> Numbers:
 def error_of(stream: Numbers, metrics: MetricSummary) -> float:
     """The error that the stream is judged by."""
     if metrics.errors is None:
-        raise RuntimeError(f"nothing of {stream.name} was predicted")
+        raise RuntimeError(f"no example of {stream.name} was predicted")
     return metrics.errors.rmse if stream.loss == "squared" else metrics.errors.deviance
 
 

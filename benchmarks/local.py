@@ -1,25 +1,23 @@
-"""What a job in one process costs now and cost before: this tree and another commit in turn.
+"""Compare the performance of single-process jobs between the working tree and another commit.
 
     python -m benchmarks.local --against REV [--pairs N] [--checkout FOLDER] [--quick] [--json FILE]
 
-Each run is a process of its own, from its tree's own checkout, on the same made-up click log of 39 fields
-(26 categories, 13 whole numbers; two Arrow files, so two partitions), with kernels compiled before. Turns
-alternate, this tree and then the other, and every figure is the median of the ratios within these pairs:
-a noisy neighbour spoils both sides of a pair, or neither.
+Each run is a separate process with precompiled kernels. The data is a synthetic click log in two Arrow files, with 26
+categorical and 13 integer fields. The two trees alternate, and each metric is the median ratio within pairs of runs,
+so background load affects both sides equally.
 
-local_vs_before_*: examples/s of this tree to the other's; above 1 is faster. Of `trilith train`, the
-examples and the seconds that it writes with --json. For:
-    lr                     logistic regression by example, all 39 fields as ids
-    fm_batch_8             a factorisation machine over two fields, dim 16, batches of 8
-    deepfm                 26 fields of dim 16, 13 numbers, MLP 256-128, batches of 4,096
-    deepfm_store_replicas  the same with a checkpoint each second and two replicas: `trilith serve`, whose
-                           admin service is asked now and then; between two counts in mid-stream
-whole_vs_before_*: the same of the time from the start of the process to its end.
-start_vs_before: that time for a job of 1,000 examples; below 1 is sooner.
-peak_memory_vs_before_*: the largest resident memory of the process; below 1 is less.
-two_workers_vs_one_*: this tree alone, train.workers 2 to 1, for deepfm and for logistic regression in
-batches of 4,096; not available where job files have no such key.
-statistics_vs_none: this tree alone, deepfm with a dozen statistics to none.
+local_vs_before_*: examples/s relative to the other commit, from `trilith train --json`; higher is faster. The jobs are:
+    lr                     per-example logistic regression, with all 39 fields as IDs
+    fm_batch_8             a factorization machine with two fields, dimension 16, batches of 8
+    deepfm                 26 fields of dimension 16, 13 numbers, MLP 256-128, batches of 4,096
+    deepfm_store_replicas  the same under `trilith serve`, with a checkpoint every second and two replicas;
+                           the rate comes from two mid-stream polls of the admin service
+whole_vs_before_*: the same, including process startup and exit.
+start_vs_before: relative wall time of a job with 1,000 examples; lower is faster.
+peak_memory_vs_before_*: relative peak resident memory; lower is better.
+two_workers_vs_one_*: speedup from train.workers: 2 in this tree, for deepfm and for logistic regression in
+batches of 4,096. It is omitted if the job file has no such key.
+statistics_vs_none: speed of deepfm with 12 statistics relative to none, in this tree.
 """
 
 from __future__ import annotations
@@ -228,7 +226,7 @@ def serve(tree: Tree, folder: Path, text: str, positions: int) -> Run:
         deadline_s = time.monotonic() + TIMEOUT_S
         while watcher.runs:
             if not server.runs or time.monotonic() > deadline_s:
-                raise ChildError(f"the job did not come to its end\n{server.said()}")
+                raise ChildError(f"the job did not finish\n{server.said()}")
             time.sleep(0.05)
         counts: list[tuple[float, int]] = json.loads(watcher.finish().stdout)
         finished = server.stop()
@@ -236,7 +234,9 @@ def serve(tree: Tree, folder: Path, text: str, positions: int) -> Run:
     # A count is published now and then; the last of all at the end, whenever that is.
     middle = [count for count in counts if FROM_SHARE * positions <= count[1] < positions]
     if len(middle) < 2:
-        raise ChildError(f"{tree.name}: the stream is too short for a rate; make it longer")
+        raise ChildError(
+            f"{tree.name}: the stream is too short to measure a rate; use more records"
+        )
     (begin_s, begin), (end_s, end) = middle[0], middle[-1]
     return Run((end - begin) / (end_s - begin_s), finished.wall_s, finished.peak_bytes)
 
@@ -325,16 +325,26 @@ def two_workers(this: Tree, folder: Path, records: int, pairs: int) -> Figures:
 def parse_options() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--against", required=True, metavar="REV", help="the other commit")
-    parser.add_argument("--pairs", type=int, default=5, metavar="N", help="runs of each tree (5)")
+    parser.add_argument(
+        "--against", required=True, metavar="REV", help="the commit to compare with"
+    )
+    parser.add_argument(
+        "--pairs", type=int, default=5, metavar="N", help="number of runs of each tree (default: 5)"
+    )
     parser.add_argument(
         "--checkout",
         type=Path,
         metavar="FOLDER",
-        help="where its files and compiled kernels are, or are to be and stay",
+        help="directory that keeps the other commit's files and compiled kernels between runs",
     )
-    parser.add_argument("--quick", action="store_true", help="a smaller run; figures mean little")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a smaller version as a smoke test; its results are unreliable",
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     return parser.parse_args()
 
 

@@ -1,13 +1,13 @@
-"""Four models over one base on one server: the memory they take, and who answers how much.
+"""Measure the memory and traffic split of a server with four models on one base model.
 
     python -m benchmarks.models [--quick] [--json FILE]
 
-A job learns a base of 3 million rows of 16 + 1 weights; four others learn what is to be added to it. One of them serves, in a
-process of its own, and the other three are added to its servers, with shares of 10, 20 and 30 %. Then come 20,000 requests.
+The base model has 3 million rows of 17 weights, and four jobs train on top of it. One job serves in its own process.
+The other three models get 10, 20 and 30% of its 20,000 requests.
 
-four_models_rss_ratio: resident memory of that process with four models, over that with one.
-one_model_mb: the latter.
-split_error: the largest difference between the share that a model was given and that of the requests that it answered.
+four_models_rss_ratio: the server's resident memory with four models, relative to one.
+one_model_mb: its resident memory with one model.
+split_error: the largest difference between a model's configured and actual traffic share.
 """
 
 from __future__ import annotations

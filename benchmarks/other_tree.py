@@ -1,8 +1,7 @@
-"""This tree and another commit of it, each run from its own checkout by child processes.
+"""Run the working tree and another commit in child processes, each from its own checkout.
 
-A child gets this interpreter, its tree first on PYTHONPATH and as its working directory, so that nothing
-needs to be installed. A Tree is made only after a child has shown that it imports from there. What the
-trees call differently (packages, keys of job files) is known here and nowhere else.
+A child uses this interpreter, with its tree as the working directory and first on PYTHONPATH, so nothing is installed.
+Creating a Tree verifies that imports come from there. Only this module knows which names differ between the trees.
 """
 
 from __future__ import annotations
@@ -128,7 +127,7 @@ class Child:
     @staticmethod
     def _ending(code: int, timeout_s: float) -> str:
         if code == -signal.SIGKILL:
-            return f"killed, as it is after {timeout_s:g} s"
+            return f"killed after the timeout of {timeout_s:g} s"
         return f"exit code {code}"
 
 
@@ -237,7 +236,9 @@ def tree_of(revision: str, checkout: Path | None = None) -> Iterator[Tree]:
         if not checkout.exists():
             _extract(commit, checkout)
         if _commit_of(checkout) != commit:
-            raise TreeError(f"{checkout} does not hold {name}; name another folder, or remove it")
+            raise TreeError(
+                f"{checkout} does not contain {name}; choose another directory or remove this one"
+            )
         yield Tree(name, checkout)
         return
     with tempfile.TemporaryDirectory(prefix=f"trilith-{name}-") as folder:

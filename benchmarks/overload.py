@@ -1,18 +1,16 @@
-"""What is left of a Predict server's answers when it is asked for several times as many as it can give.
+"""Measure the goodput of an overloaded Predict server.
 
     python -m benchmarks.overload [--quick] [--json FILE]
 
-The server is that of benchmarks.predict: DeepFM, 100 candidates, 30 features. First 8 callers ask as soon as they are
-answered: that is what it can serve. Then requests come at one, two and four times that rate, at random, whatever the
-answers do. An answer counts if it is there 200 ms after its request was due. Where there are two cores or more, the server
-has one to itself.
+The server is that of benchmarks.predict: DeepFM, 100 candidates, 30 features. Eight closed-loop clients first measure its
+capacity. Open-loop requests then arrive randomly at one, two and four times that rate. A response counts if it arrives
+within 200 ms of its scheduled request time. With two or more cores, the server gets a dedicated core.
 
-overload_4x_goodput: answers that count at four times the rate, over what the server can serve.
-overload_4x_sent_twice_goodput: the same where clients send once more what HTTP/2 refused, as gRPC's do by default.
-PredictClient asks another server instead.
-overload_4x_sent: the rate at which requests were really sent, over four times what it can serve. Below 1 the client, which
-shares the machine, was too slow.
-refusal_p50_ms: how long a refusal takes at four times the rate.
+overload_4x_goodput: on-time responses at fourfold overload, relative to capacity.
+overload_4x_sent_twice_goodput: the same if clients resend rejected streams once, as gRPC does by default.
+PredictClient tries another server instead.
+overload_4x_sent: the achieved request rate relative to the target. A value below 1 means that the client was too slow.
+refusal_p50_ms: the median latency of a rejection at fourfold overload.
 """
 
 from __future__ import annotations

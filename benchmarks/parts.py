@@ -1,14 +1,13 @@
-"""What it costs to hold a part of the rows and read the others' (serve.parts), against a replica that holds all of them.
+"""Compare sharded serving (serve.parts) with a replica that holds the whole model.
 
     python -m benchmarks.parts [--quick] [--json FILE]      (needs the bench extra)
 
-Model and requests are those of benchmarks.predict: DeepFM, 100 candidates, 30 features, packed. Each server is a process of
-its own on this machine, and so is the client.
+The model and requests are those of benchmarks.predict: DeepFM, 100 packed candidates, 30 features. The client and each
+server are separate local processes. All metrics are relative to a full replica.
 
-parts_2_p50_vs_whole, parts_4_p50_vs_whole: the median latency with one caller where the rows are in so many parts, one of them
-in the process that answers, over that of a whole replica.
-parts_2_vs_whole, parts_4_vs_whole: requests a second with 4 callers, over the same.
-parts_2_cpu_vs_whole, parts_4_cpu_vs_whole: processor time that all servers take for a request, over the same.
+parts_2_p50_vs_whole, parts_4_p50_vs_whole: median latency with one client, with 2 and 4 parts.
+parts_2_vs_whole, parts_4_vs_whole: throughput with 4 clients.
+parts_2_cpu_vs_whole, parts_4_cpu_vs_whole: CPU time of all servers per request.
 """
 
 from __future__ import annotations
@@ -141,7 +140,7 @@ def main() -> None:
     for name, found in rates.items():
         say(
             f"{name:8} {median(found):8,.0f} requests/s, p50 {median(p50s[name]) * 1e3:.3f} ms, "
-            f"{median(cpu_ms[name]):.2f} ms of processor time each"
+            f"{median(cpu_ms[name]):.2f} ms of CPU time each"
         )
     figures: Figures = {}
     for name in list(servers)[1:]:

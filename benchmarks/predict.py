@@ -1,22 +1,21 @@
-"""The speed of Predict, against a gRPC server in Python that takes and returns the same bytes and does nothing else.
+"""Compare Predict with a bare Python gRPC server that only receives and returns the same bytes.
 
     python -m benchmarks.predict [--quick] [--json FILE]      (needs the bench extra)
 
-A request has 100 candidates and 30 features, all ids. 18 of them are of the user, the page and the device, which the
-candidates share: the context; 12 are of the item. A fifth of them are texts. Each server is a process of its own, and
-so is the client, which sends requests that were encoded before and does not decode answers. Servers take turns of a
-few seconds; figures are medians over the turns.
+A request has 100 candidates and 30 categorical features, of which 18 are shared context and 12 describe the item.
+One fifth are strings. The client and each server are separate processes. The client sends pre-encoded requests and
+does not decode responses. Servers alternate in rounds of a few seconds, and results are medians over rounds.
 
-deepfm_vs_bare, fm_vs_bare, lr_vs_bare: requests a second with 4 callers, packed, over those of the bare server.
-p50_vs_bare: the median latency of DeepFM with one caller, over that of the bare server.
-candidates_per_s: of DeepFM, with 4 callers.
-counted_vs_deepfm: requests a second of the same DeepFM with a dozen statistics of items, over those without.
-named_vs_packed: requests a second of DeepFM by name, over packed.
-http_vs_grpc, lr_http_vs_grpc: requests a second of DeepFM and of logistic regression in HTTP and JSON, over gRPC by name.
-p99_rise_while_syncing: the 99th percentile of latency at half the rate of 4 callers, while 100,000 rows a second
-change, over the same without changes.
-predict_vs_usual_stack: requests a second of DeepFM, packed, over those of benchmarks.usual_stack; http_vs_usual_stack: the same
-where both get the same JSON. p50_vs_usual_stack: its median latency with one caller, over ours.
+deepfm_vs_bare, fm_vs_bare, lr_vs_bare: throughput with 4 clients and packed requests, relative to the bare server.
+p50_vs_bare: median DeepFM latency with one client, relative to the bare server.
+candidates_per_s: candidates that DeepFM scores per second with 4 clients.
+counted_vs_deepfm: DeepFM throughput with 12 item statistics, relative to none.
+named_vs_packed: DeepFM throughput with named features, relative to packed columns.
+http_vs_grpc, lr_http_vs_grpc: HTTP throughput of DeepFM and logistic regression, relative to gRPC with named features.
+p99_rise_while_syncing: p99 latency at half load with 100,000 row updates per second, relative to no updates.
+predict_vs_usual_stack: packed DeepFM throughput relative to FastAPI + Redis + PyTorch (benchmarks.usual_stack).
+http_vs_usual_stack: the same if both servers receive the same JSON.
+p50_vs_usual_stack: that server's median latency with one client, relative to Trilith's.
 forward_vs_onnx: see benchmarks.predict_ceiling.
 """
 
@@ -103,7 +102,7 @@ class HttpCallers:
         while not answer.endswith(b"}\n") and (part := connection.recv(1 << 16)):
             answer += part
         if not answer.startswith(b"HTTP/1.1 200"):
-            raise RuntimeError(f"the server answers {answer[:300]!r}")
+            raise RuntimeError(f"unexpected response from the server: {answer[:300]!r}")
         return answer
 
     def close(self) -> None:
@@ -220,7 +219,7 @@ def against_usual_stack(
 ) -> Figures:
     """DeepFM here and there, in turn."""
     if lacking := usual_stack.missing():
-        say(f"predict_vs_usual_stack is left out; install {', '.join(lacking)}")
+        say(f"predict_vs_usual_stack is skipped; install {', '.join(lacking)}")
         return {}
     found = []
     with contextlib.closing(Server(module="benchmarks.usual_stack")) as usual:

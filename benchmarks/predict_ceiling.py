@@ -1,7 +1,7 @@
-"""A forward pass of DeepFM against ONNX Runtime on its dense part, with rows already gathered.
+"""Compare DeepFM's forward pass with ONNX Runtime, excluding row lookups.
 
-forward_vs_onnx: the time that ONNX Runtime takes for the MLP (480 inputs, 256, 128, 1) of all candidates, in one thread,
-over that of the whole forward pass of ours from rows to logits: vectors put together, interactions and MLP.
+forward_vs_onnx: ONNX Runtime's single-threaded time for the MLP alone (480 inputs, 256, 128, 1), relative to Trilith's
+whole forward pass, which also concatenates embeddings and computes interactions.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The servers that benchmarks.predict asks, each a process of its own.
+"""The server processes for benchmarks.predict.
 
-    python -m benchmarks.predict_server lr|fm|deepfm      a Predict server over made-up rows
-    python -m benchmarks.predict_server counted           the last of these with a dozen statistics of items
-    python -m benchmarks.predict_server bare ANSWER       gRPC alone: returns the bytes of this file
+    python -m benchmarks.predict_server lr|fm|deepfm      a Predict server with synthetic rows
+    python -m benchmarks.predict_server counted           DeepFM with 12 item statistics
+    python -m benchmarks.predict_server bare ANSWER       a bare gRPC server that returns this file's bytes
 
-It prints its port, and behind it that of HTTP where it has one. A line of its standard input is the number of rows a second that are to change from now on; it ends
-with its input.
+A server prints its gRPC port, followed by its HTTP port if it has one. Each line on standard input sets the number of row
+updates per second. The server exits when standard input closes.
 """
 
 from __future__ import annotations

@@ -1,15 +1,14 @@
-"""Models added, promoted and removed while users ask: how many predictions fail.
+"""Count failed predictions while models are added, promoted and removed under load.
 
     python -m benchmarks.promotion [--quick] [--json FILE]
 
-A job has learned a DeepFM model and serves it, in a process of its own; another job's model lies in its store. Requests of 20
-candidates come at random, at 70 % of the highest rate at which the server keeps up: every other one through PredictClient, the others
-by gRPC alone, where nothing is tried again. Meanwhile an operator adds the other model with half of the requests, promotes it,
-promotes the first one again, and removes the other, with a second between any two of these.
+A separate process serves a trained DeepFM model. Requests with 20 candidates arrive randomly at 70% of its capacity. Half use
+PredictClient, and half use plain gRPC without retries. At one-second intervals, the benchmark adds a second model with half
+of the traffic, promotes it, promotes the first model again, and removes the second.
 
-requests, promotions: how many there were.
-failed_by_client, failed_by_grpc: predictions without an answer within 2 s, of either half.
-p99_ms, p99_rise: the 99th percentile of latency meanwhile, and over that at the same rate without changes.
+requests, promotions: the total counts.
+failed_by_client, failed_by_grpc: requests without a response within 2 s, for each kind of client.
+p99_ms, p99_rise: p99 latency during the changes, in milliseconds and relative to the same load without changes.
 """
 
 from __future__ import annotations
@@ -167,7 +166,9 @@ def main() -> None:
                 for number, request in enumerate(requests):
                     request.request_id = str(number)
                 rate = SHARE * capacity(client, target, requests)
-                say(f"{rate:.0f} requests a second, which is {SHARE:.0%} of what it can answer")
+                say(
+                    f"{rate:.0f} requests per second, which is {SHARE:.0%} of the server's capacity"
+                )
                 settings = LoadSettings(rate, seconds, callers=CALLERS)
                 quiet = load(client, target, requests, replace(settings, duration_s=5.0))
                 done, promotions = threading.Event(), list[int]()

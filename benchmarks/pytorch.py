@@ -1,9 +1,9 @@
-"""A PyTorch module from a job file, against the same DeepFM built in and in plain PyTorch.
+"""Compare DeepFM as a PyTorch module in a job with the built-in DeepFM and with plain PyTorch.
 
-    python -m benchmarks.pytorch [--quick] [--json FILE]         (needs the extra torch)
+    python -m benchmarks.pytorch [--quick] [--json FILE]         (needs the torch extra)
 
-26 categories of dim 16, 13 numbers, MLP 256-128, AdaGrad for rows and Adam for layers. Ours are whole jobs whose ids come and expire;
-plain PyTorch has a table of fixed size in memory, and counts with the faster of nn.EmbeddingBag and nn.Embedding, both sparse.
+The model has 26 categorical features of dimension 16, 13 numbers and an MLP 256-128, with AdaGrad for embeddings and Adam for layers.
+Trilith runs full jobs with ID expiry. Plain PyTorch uses a fixed-size sparse nn.EmbeddingBag or nn.Embedding, whichever is faster.
 """
 
 from __future__ import annotations

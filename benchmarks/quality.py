@@ -1,10 +1,10 @@
-"""Quality on real ratings, in time order, each predicted before it is learned from.
+"""Measure model quality on real ratings, by progressive validation in time order.
 
     python -m benchmarks.quality [--quick] [--json FILE]     (needs the bench extra and TRILITH_DATA)
 
-MovieLens 1M (label: rating of 4 or more), one pass. Logistic regression and the factorisation
-machine see user and movie only, as Vowpal Wabbit does; DeepFM and DCN-v2 also see their attributes.
-The settings are those of the job files in examples/. --quick stops after 50,000 ratings.
+The jobs in examples/ make one pass over MovieLens 1M, with ratings of 4 or more as positives. Logistic regression, the
+factorization machine and Vowpal Wabbit use only user and movie IDs. DeepFM and DCN-v2 also use their attributes.
+--quick stops after 50,000 ratings.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def run_ours(model: str, records: int | None, figures: Figures) -> None:
         done = run.run()
     rate = done.examples / (time.perf_counter() - begin)
     if done.auc is None or done.log_loss is None:
-        raise RuntimeError(f"{plan.name} learned from nothing")
+        raise RuntimeError(f"{plan.name} trained on no examples")
     figures[f"{model}_log_loss"] = done.log_loss
     figures[f"{model}_auc"] = done.auc
     figures[f"{model}_examples_per_s"] = rate

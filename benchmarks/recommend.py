@@ -1,9 +1,9 @@
-"""The best 100 of 100 k, 1 M and 10 M items of dim 16: the search against those of Faiss, and whole answers while items change.
+"""Measure top-100 retrieval from 100 k, 1 M and 10 M items: search time compared with Faiss, and request latency during updates.
 
-    python -m benchmarks.recommend [--quick] [--json FILE]       (needs the extra search, and 8 GB)
+    python -m benchmarks.recommend [--quick] [--json FILE]       (needs the search extra and 8 GB of memory)
 
-Vectors are drawn from a normal distribution, which has no clusters for an index to find. Searches have one thread and one query at a
-time. Answers are those of a factorisation machine, from the request's message to the answer's, without gRPC.
+Vectors have 16 normally distributed components, so indexes cannot exploit clusters. Searches run one query at a time on one
+thread. Request latency is measured for a factorization machine, from request message to response message, without gRPC.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def compare_searches(n: int) -> Figures:
     if n <= MOST_IN_GRAPH:
         graph = faiss.IndexHNSWFlat(1 + DIM, 16, faiss.METRIC_INNER_PRODUCT)
         graph.hnsw.efSearch = 2 * K
-        say(f"  a graph is built in {seconds(graph.add, factors):.1f} s")
+        say(f"  HNSW index built in {seconds(graph.add, factors):.1f} s")
         searches["faiss_hnsw"] = lambda query: graph.search(query[None], K)[1][0]
     queries = rng.standard_normal((30, 1 + DIM), np.float32)
     queries[:, 0] = 1
@@ -208,7 +208,7 @@ def _wait_for(is_so: Callable[[], bool]) -> None:
 def answer_while_changing(n: int, answers: int) -> Figures:
     """Latency, and how long after its block a new item that beats all others is answered."""
     shop = Shop(n, ttl_s=86_400, shortlist=500)
-    say(f"{n:,} items: read by a server in {shop.loaded_s:.1f} s")
+    say(f"{n:,} items: loaded by a server in {shop.loaded_s:.1f} s")
 
     def arrive(item: int) -> None:
         shop.show(np.array([item]), worth=5.0)
@@ -236,7 +236,7 @@ def count_wrong(answers: int) -> Figures:
             filtered += int((~np.isin(found % BRANDS, brands)).sum())
             returned += len(found)
             if (number + 1) % 2_000 == 0:
-                say(f"{number + 1:,} of {answers:,} answers checked")
+                say(f"{number + 1:,} of {answers:,} responses checked")
     return {"items_returned": returned, "expired_returned": expired, "filtered_returned": filtered}
 
 

@@ -1,13 +1,13 @@
-"""One table from a million rows to 200 million: what a pull, a push and an insert cost, and its memory.
+"""Measure pull, push and insert times and memory as one table grows from 1 to 200 million rows.
 
-    python -m benchmarks.scale [--quick] [--json FILE]      (needs the bench extra, and 20 GB of memory)
+    python -m benchmarks.scale [--quick] [--json FILE]      (needs the bench extra and 20 GB of memory)
 
-The table of benchmarks.table, one thread, calls of 10,000 random ids; medians of 200 calls at each size. np.take gathers
-as many whole rows by number from the table's own memory: that is what this machine's memory allows. With --json it draws
-the costs into a file beside that one. Where memory is short, it ends at the last size that fits.
+The table is that of benchmarks.table. Each result is the median of 200 single-threaded calls with 10,000 random IDs.
+np.take gathers as many rows from the table's own memory, which shows the hardware limit. --json also writes a plot next to
+the JSON file. If memory is short, the benchmark stops at the last size that fits.
 
-*_growth: the cost at 150 M rows over that at 10 M. huge_page_share: of the table's memory, as this system sees it; the
-host of a virtual machine may still use small pages beneath.
+*_growth: the cost at 150 M rows relative to 10 M. huge_page_share: the fraction of the table in huge pages, as seen by
+this system. The host of a virtual machine may still back them with small pages.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ def draw(path: Path, millions: list[int], figures: Figures) -> None:
         found = [figures[f"{kind}_ns_at_{size}m"] for size in millions]
         style = {"color": "gray", "linestyle": ":"} if kind == "take" else {}
         axes.plot(millions, found, marker="o", label=kind.replace("take", "np.take"), **style)
-    for axes, title in ((left, "Rows that are there"), (right, "New rows")):
-        axes.set(title=title, xscale="log", xlabel="million rows in the table", ylabel="ns a row")
+    for axes, title in ((left, "Existing rows"), (right, "New rows")):
+        axes.set(title=title, xscale="log", xlabel="million rows in the table", ylabel="ns per row")
         ticks = [size for size in millions if size != 150]
         axes.set_xticks(ticks, [str(size) for size in ticks])
         axes.set_ylim(bottom=0)
@@ -81,7 +81,7 @@ def main() -> None:
     table = new_table(capacity_rows=millions[-1] * 1_000_000 + CALL_KEYS)
     figures: Figures = {}
     calls_s: list[float] = []
-    say(f"{'M rows':>8}" + "".join(f"{kind:>8}" for kind in _KINDS) + "  ns a row;  longest call")
+    say(f"{'M rows':>8}" + "".join(f"{kind:>8}" for kind in _KINDS) + "  ns per row;  longest call")
     for size in millions:
         calls_s += grow(table, size * 1_000_000)
         own = table._rows  # noqa: SLF001  # a copy of the rows would not fit beside them

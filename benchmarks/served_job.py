@@ -1,4 +1,4 @@
-"""A job that serves, in a process of its own, for benchmarks that ask it for predictions and operate it."""
+"""Run a serving job in a subprocess, for benchmarks that send it requests and admin commands."""
 
 from __future__ import annotations
 

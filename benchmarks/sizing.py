@@ -113,8 +113,14 @@ def main() -> None:
     )
     for name, default in asdict(Job()).items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default)
-    parser.add_argument("--quick", action="store_true", help="a smaller run; figures mean little")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="run a smaller version as a smoke test; its results are unreliable",
+    )
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     given = vars(parser.parse_args())
     options = Options(given.pop("quick"), given.pop("json"))
     if not all(value > 0 for name, value in given.items() if name != "standbys"):

@@ -1,15 +1,15 @@
-"""What saving costs: training while every second is sealed and written, compaction, restore.
+"""Measure the cost of checkpointing every second, of compaction and of restoring.
 
     python -m benchmarks.snapshot [--quick] [--json FILE]
 
-One shard of 5 M rows of dim 16 under AdaGrad. Training is DeepFM on one thread, 26 fields of
-ids and 13 numbers, batches of 4,096, ids drawn by popularity (the k-th most popular as often as 1 / k).
-Saving is what a job in one process does: its coordinator has the shard seal, gather and write beside
-the learner, commits to a local store, and compacts. Turns with and without saving alternate, so that a
-noisy neighbour spoils both; epochs are sealed in either. longest_pause_ms is how much longer than a usual batch without
-saving the slowest one took while saving, in all rounds (*_median_ms: in the median one); unsaved_pause_ms the same in the turns without, which is what the
-machine does by itself. longest_wait_ms: the longest time of a batch in which its thread did not run, while saving. Compaction is compared with copying the same files, restoring with
-np.fromfile of the same bytes, all from the page cache.
+One shard holds 5 M AdaGrad rows of dimension 16. DeepFM trains on one thread, with 26 Zipf-distributed ID fields, 13 numbers
+and batches of 4,096. As in a single-process job, the coordinator seals, commits and compacts in the background.
+Rounds with and without checkpoints alternate, and both seal epochs. Compaction is compared with copying the same files,
+and restoring with np.fromfile, all from the page cache.
+
+longest_pause_ms: the extra time of the slowest batch while checkpointing, in any round (*_median_ms: in the median round).
+unsaved_pause_ms: the same without checkpoints, which shows the machine's own noise.
+longest_wait_ms: the longest time for which the training thread did not run during one batch, while checkpointing.
 """
 
 from __future__ import annotations

@@ -1,19 +1,18 @@
-"""A cluster job under steady load for as long as you like: whether a request fails, and whether memory grows.
+"""Run a cluster job under steady load, and check for failed requests and memory growth.
 
     python -m benchmarks.soak [--duration 10m] [--rate PER_S] [--quick] [--json FILE]
 
-One shard, one worker, two replicas and the events service, on a Ray cluster of this machine. Records come at a steady rate;
-half of their ids are seen for some seconds only, and expire. First the highest rate is found that one replica answers within
-the deadline while the job learns. Then the client asks both for 0.7 of that, or for --rate, and every minute one of them is killed
-with -9.
+One shard, one worker, two replicas and the events service run on a local Ray cluster. Records arrive at a steady rate, and
+half of their IDs expire after a few seconds. The benchmark first finds one replica's capacity during training. It then sends
+70% of that rate, or --rate, to both replicas, and kills one replica with SIGKILL every minute.
 
-The first three minutes under load come before --duration: requests count, memory does not yet. By then the shard keeps as many
-blocks for late readers as it ever does, of epochs as long as they are under load; and both replicas have been killed, so that
-each has loaded a whole model as it started. A first replica never did, and has some 15 MB less of freed memory.
+A three-minute warm-up precedes --duration, during which requests count but memory does not. By its end, the shard's block
+log has reached its full size, and both replicas have restarted. A replica that has loaded a whole model at startup
+retains about 15 MB more freed memory than a first replica.
 
-failed_requests: of all, through the client. rss_drift: growth of the memory of all processes of the job from the first to the
-last fifth of --duration, by medians, in which both replicas were up. anonymous_drift: the same without pages of files, which the
-system takes back and reads again as it sees fit. p99_ms: from the moment at which a request was due.
+failed_requests: requests that failed in the client. rss_drift: growth of the job's median memory from the first to the last
+fifth of --duration, while both replicas were up. anonymous_drift: the same without file-backed pages.
+p99_ms: latency, measured from each request's scheduled time.
 """
 
 from __future__ import annotations
@@ -259,8 +258,10 @@ def _capacity(address: str, requests: Sequence[pb.PredictRequest]) -> float:
         )
     highest = best(steps)
     if highest is None:
-        raise RuntimeError("the replica answers no rate in time: the machine is busy; give --rate")
-    say(f"one replica answers {highest.rate_per_s:,.0f}/s")
+        raise RuntimeError(
+            "the replica missed its deadline at every rate because the machine is busy; pass --rate"
+        )
+    say(f"one replica serves {highest.rate_per_s:,.0f}/s")
     return highest.rate_per_s
 
 
@@ -320,15 +321,24 @@ def main() -> None:
     """Run it."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--duration", type=parse_duration, default=600.0, help="after the first three minutes; 10m"
+        "--duration",
+        type=parse_duration,
+        default=600.0,
+        help="how long to measure after the three-minute warm-up (default: 10m)",
     )
     parser.add_argument(
-        "--rate", type=float, help="requests a second, instead of a share of what is possible"
+        "--rate",
+        type=float,
+        help="requests per second (default: 0.7 times the capacity of one replica)",
     )
     parser.add_argument(
-        "--quick", action="store_true", help="a minute and a half; figures mean little"
+        "--quick",
+        action="store_true",
+        help="run for 90 seconds as a smoke test; the results are unreliable",
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
+    )
     given = parser.parse_args()
     duration_s = 1.5 * RESTART_S if given.quick else given.duration
     finish(Options(quick=given.quick, json=given.json), soak(duration_s, given.rate))

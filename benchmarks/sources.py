@@ -1,14 +1,13 @@
-"""Reading files against the plain readers of pyarrow, with the same columns and types.
+"""Compare Trilith's file readers with pyarrow's, on the same columns and types.
 
     python -m benchmarks.sources [--quick] [--json FILE]
 
-Records a second, one file of clicks, from the page cache. The plain readers are those that stream a
-file of any size: open_csv, open_json, ParquetFile.iter_batches. They know nothing of positions and stop
-at the first bad record. Rounds alternate, so that a noisy neighbour spoils both; medians count.
+The benchmark measures records per second for one cached click file. The baselines are pyarrow's streaming readers (open_csv,
+open_json, ParquetFile.iter_batches), which track no positions and stop at the first bad record. Rounds alternate, and
+results are medians.
 
-Then `trilith train` learns four million of these records from one CSV file and from 800 files that follow
-one another: its speed, with all that it takes to find and tell the files, its peak memory, and how many
-descriptors it had open. Each run is a process of its own.
+`trilith train` then trains on four million records from one CSV file and from 800 consecutive files, in separate
+processes. The benchmark reports its speed including file discovery, its peak memory and its open file descriptors.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ def train(logs: Path) -> Run:
     wall_s = time.perf_counter() - began_s
     process.returncode = os.waitstatus_to_exitcode(status)
     if process.returncode:
-        raise RuntimeError(f"{' '.join(command)} ended with {process.returncode}")
+        raise RuntimeError(f"{' '.join(command)} exited with code {process.returncode}")
     found = json.loads(outcome.read_text())
     return Run(wall_s, found["elapsed_s"], usage.ru_maxrss << 10, most)
 
@@ -212,9 +211,7 @@ def many_files(folder: Path, records: int, files: int, rounds: int, figures: Fig
 
 def main() -> None:
     """Run it."""
-    options = parse_options(
-        "Reading files against the plain readers of pyarrow, and many against one."
-    )
+    options = parse_options("Compare file reading with pyarrow, and many files with one.")
     records = 50_000 if options.quick else 1_000_000
     figures: Figures = {}
     with tempfile.TemporaryDirectory() as folder:

@@ -1,15 +1,14 @@
-"""How long it takes from an event's append to a Predict answer that knows it, while training runs at full speed.
+"""Measure the delay from appending an event to serving its update, while training runs near full speed.
 
     python -m benchmarks.staleness [--quick] [--json FILE]
 
-A job of its own process learns records of 30 ids with a factorisation machine and serves it from one replica. This process
-asks it for a prediction every 4 ms throughout. In each round it first measures how many records a second the job learns while
-they come, then appends nine tenths of that, steadily. Among them it appends probes: records with an id that nobody has
-seen. A probe has arrived once an answer finds a row for its id.
+A subprocess trains a factorization machine on records with 30 IDs and serves one replica, which gets a request every 4 ms.
+Each round first measures the maximum training rate, and then appends records at 90% of that rate. Some records are probes
+with a new ID. A probe has arrived once a response finds a row for its ID.
 
-log_p50_s, log_p99_s: over the embedded log and the events service, at the default sync interval; medians of the rounds.
-log_half_*: at half of the speed. log_50ms_*: with serve.sync_interval: 50ms. kafka_*: over a broker. sync_cost: the share
-of training speed that the default interval costs, against epochs of 5 s; nobody asks meanwhile but to see how far it is.
+log_p50_s, log_p99_s: the delay through the events service and embedded log at the default sync interval, as medians over rounds.
+log_half_*: at half speed. log_50ms_*: with serve.sync_interval: 50ms. kafka_*: through a Kafka broker. sync_cost: the fraction
+of training speed lost at the default interval compared with 5 s, with no requests other than progress checks.
 """
 
 from __future__ import annotations
@@ -206,7 +205,7 @@ class Site:
         if learned > self._learned:
             self._learned, self._changed_s = learned, now_s
         elif now_s - self._changed_s > _STILL_S:
-            raise TimeoutError(f"the job has learned nothing for {_STILL_S:g} s")
+            raise TimeoutError(f"the job has not trained for {_STILL_S:g} s")
         return not answer.unknown_fids.get("default", 0)
 
     def _ask_later(self, after_s: float, *, at_all: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""What the status page costs a job that learns at full speed: the share of a processor that it takes.
+"""Measure the CPU share of the status page while a job trains at full speed.
 
 python -m benchmarks.status_page
 """

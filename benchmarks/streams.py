@@ -1,18 +1,16 @@
-"""Live streams against what lies underneath: the log, followed files, a Kafka topic, the joiner.
+"""Measure the throughput of live sources (the embedded log, followed files and Kafka) and of the joiner.
 
     python -m benchmarks.streams [--quick] [--json FILE]
 
-*_vs_*: records a second through one of our sources, against the plain reader underneath, with the same records in the same
-run; rounds alternate, and medians count.
+*_vs_*: records per second of a Trilith source, relative to the underlying reader, as medians over alternating rounds.
 
-log_vs_arrow: the embedded log against pyarrow reading an Arrow file, both from the page cache; written in appends of 8,192
-records. follow_vs_pyarrow: a file of JSON lines that is followed, against pyarrow.json; follow_csv_vs_pyarrow likewise.
-kafka_vs_consumer: a topic of JSON messages against confluent_kafka's consumer, whose messages are parsed by json.loads;
-kafka_vs_messages: where nobody parses them.
+log_vs_arrow: the embedded log, written in appends of 8,192 records, versus pyarrow on an Arrow file, both from the page cache.
+follow_vs_pyarrow, follow_csv_vs_pyarrow: followed JSON Lines and CSV files versus pyarrow.
+kafka_vs_consumer: a JSON topic versus confluent_kafka with json.loads. kafka_vs_messages: the same without parsing.
 
-events_append_per_s: durable appends of one record a second by one and by 16 threads, into the log and through the
-events service (one request each), against writing and syncing as many bytes to a file of the same disk.
-client_records_per_s: one EventsClient that collects records by itself. joiner_*: see benchmarks.joiner.
+events_append_per_s: durable single-record appends per second from 1 and 16 threads, directly and through the events service.
+The baseline writes and syncs the same bytes to a file on the same disk.
+client_records_per_s: throughput of one EventsClient, which batches records. joiner_*: see benchmarks.joiner.
 """
 
 from __future__ import annotations

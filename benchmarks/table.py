@@ -1,9 +1,9 @@
-"""The table against np.take of known rows: pull, push, growth, memory.
+"""Measure an embedding table's pull, push, growth and memory, compared with np.take.
 
     python -m benchmarks.table [--quick] [--json FILE]
 
-One thread, dim 16, row-wise AdaGrad. Keys are random existing ones; np.take gathers as many rows
-from a plain array by row number, which is what a lookup could cost if finding were free.
+The benchmark uses one thread, dimension 16, row-wise AdaGrad and random existing keys. np.take gathers as many rows
+from a plain array by row number, which shows the cost of a pull without the index lookup.
 """
 
 from __future__ import annotations
@@ -108,7 +108,9 @@ def curve(options_quick: bool, figures: Figures) -> None:
     before = rss_bytes()
     table = new_table()
     longest_s, begin = 0.0, 0
-    say(f"{'rows':>12} {'take':>8} {'pull':>8} {'push':>8} {'insert':>8}  ns a row; M rows/s pull")
+    say(
+        f"{'rows':>12} {'take':>8} {'pull':>8} {'push':>8} {'insert':>8}  ns per row; M rows/s pull"
+    )
     for size in sizes:
         started = time.perf_counter()
         longest_s = max(longest_s, grow(table, rng, begin, size))
@@ -155,7 +157,7 @@ def churn(rows: int, figures: Figures) -> None:
 
 def main() -> None:
     """Run it."""
-    options = parse_options("The table against np.take of known rows.")
+    options = parse_options("Compare the embedding table with np.take.")
     figures: Figures = {}
     say("compiling kernels")
     warm_up()

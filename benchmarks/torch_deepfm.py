@@ -1,8 +1,7 @@
-"""The DeepFM of benchmarks.train in plain PyTorch, as fast as its documentation has it.
+"""The DeepFM of benchmarks.train in plain PyTorch, optimized as PyTorch's documentation recommends.
 
-Rows [w | v] lie in one sparse embedding, moved by AdaGrad; the MLP is moved by fused Adam. Ids are hashed
-into a table of fixed size, as torch has none that grows. It reads the same file, and scores each example
-before it learns from it.
+One sparse embedding holds the rows [w | v] and uses AdaGrad, and the MLP uses fused Adam. IDs are hashed into a
+fixed-size table, because PyTorch tables cannot grow. The model reads the same file and uses progressive validation.
 """
 
 from __future__ import annotations

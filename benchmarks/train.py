@@ -1,17 +1,17 @@
-"""Training speed: logistic regression against Vowpal Wabbit and River, DeepFM against PyTorch.
+"""Compare training speed: logistic regression with Vowpal Wabbit (VW) and River, and DeepFM with PyTorch.
 
     python -m benchmarks.train [--quick] [--json FILE]      (needs the bench extra)
 
-One synthetic click log of 39 fields (26 categories, 13 whole numbers), written once as an Arrow file and once as Vowpal
-Wabbit's binary cache. Both commands read on one thread and learn on another, and validate each example. Rounds alternate.
+The data is a synthetic click log with 26 categorical and 13 integer fields, stored as an Arrow file and as VW's binary cache.
+Both commands read on one thread, train on another, and use progressive validation. Rounds alternate.
 
-lr_vs_vw: examples/s of `trilith train` in batches of 8,192 to the faster of Vowpal Wabbit at 18 and 22 bits, both with
-FTRL-Proximal at the same settings, without the start of either process; lr_process_vs_vw: with it. lr_default_batch_vs_vw: in
-batches of the default size. lr_one_thread_vs_vw: where ours reads and learns in one thread of this process.
-fm_example_vs_vw, fm_example_one_thread_vs_vw: the same of a factorisation machine with vectors of 8 that learns by example, to
-Vowpal Wabbit's fastest form of one (--rank 8 over all pairs of fields), each with its default optimizer.
-deepfm_batch64_vs_batch4096: examples/s of DeepFM in batches of 64 to those in batches of 4,096.
-deepfm_vs_torch: at 4,096, to the same model in PyTorch (benchmarks.torch_deepfm), in one thread.
+lr_vs_vw: examples/s of `trilith train` in batches of 8,192, relative to the faster of VW at 18 and 22 bits. Both use the same
+FTRL-Proximal settings, and startup is excluded. lr_process_vs_vw includes startup, lr_default_batch_vs_vw uses the default
+batch size, and lr_one_thread_vs_vw reads and trains on one thread.
+fm_example_vs_vw, fm_example_one_thread_vs_vw: the same for a per-example factorization machine of dimension 8, relative to
+VW's fastest equivalent (--rank 8 over all field pairs). Each uses its default optimizer.
+deepfm_batch64_vs_batch4096: DeepFM's speed at batch size 64, relative to 4,096.
+deepfm_vs_torch: DeepFM's single-threaded speed at batch size 4,096, relative to benchmarks.torch_deepfm.
 """
 
 from __future__ import annotations
@@ -247,7 +247,7 @@ def compare_deepfm(arrow: Path, records: int, rounds: int) -> Figures:
     if torch_deepfm.is_installed():
         each_s["torch"] = []
     else:
-        say("deepfm_vs_torch is left out: torch is not installed (make bench installs it)")
+        say("deepfm_vs_torch is skipped: torch is not installed (make bench installs it)")
     for number in range(rounds):
         for name, found in each_s.items():
             # Of the slower ones fewer examples.

@@ -1,9 +1,9 @@
-"""The server that people would build for the DeepFM of benchmarks.predict: uvicorn and FastAPI, rows in Redis, PyTorch.
+"""A FastAPI + Redis + PyTorch server for the DeepFM of benchmarks.predict, as a baseline.
 
-    python -m benchmarks.usual_stack      (needs the bench extra, and redis-server)
+    python -m benchmarks.usual_stack      (needs the bench extra and redis-server)
 
-It is built with care: Redis on a Unix socket, one MGET a request with each key once, orjson, a traced module on one thread.
-It takes the JSON of docs/reference/http-api.md. It prints its port as benchmarks.predict_server does, and ends with its input.
+It uses uvicorn, orjson, a Unix socket for Redis, one deduplicated MGET per request, and a traced module on one thread.
+It accepts the JSON of docs/reference/http-api.md, prints its port, and exits when standard input closes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _wait_for(client: Any, refusal: type[Exception]) -> None:
             client.ping()
             return
         time.sleep(0.05)
-    sys.exit(f"redis-server does not answer after {_START_S:g} s")
+    sys.exit(f"redis-server did not respond within {_START_S:g} s")
 
 
 def traced_deepfm(torch: Any) -> Any:

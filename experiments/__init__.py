@@ -1,4 +1,4 @@
-"""Experiments: claims of papers and of our pages, put to the test. `python -m experiments --help` lists them."""
+"""Experiments that test claims from papers and from the manual. `python -m experiments --help` lists them."""
 
 import os
 

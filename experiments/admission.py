@@ -1,6 +1,6 @@
-"""What admission saves and costs (McMahan et al. 2013, table 2): logistic regression on Globo with crosses, most of whose ids are rare.
+"""Measure the memory savings and quality cost of admission (McMahan et al. 2013, table 2).
 
-Bytes are those of rows, index and the filter that counts. AucLoss is 1 - AUC, progressive.
+The model is logistic regression on Globo with crosses. Bytes include rows, index and filter. AucLoss is 1 - progressive AUC.
 """
 
 from __future__ import annotations

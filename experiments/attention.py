@@ -1,9 +1,9 @@
-"""What a history is worth, pooled by its mean and by attention: python -m experiments.attention
+"""Compare mean and attention pooling of a history feature: python -m experiments.attention
 
-DeepFM on the pages of experiments.nightly: the week of EB-NeRD, and the first million examples of Globo.com. GAUC is progressive, over
-the whole stream. Intervals are of 95 %, over the seeds of the initial values, from 0 on; gains are paired by seed.
+DeepFM trains on the slates of experiments.nightly: one week of EB-NeRD, and the first million examples of Globo.com.
+GAUC is progressive. The 95% intervals are over initialization seeds, starting at 0, and gains are paired by seed.
 
-The logs lie beside the repository; preparing them needs pandas and zstandard.
+The logs are not part of the repository. Preparing them needs pandas and zstandard.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ def gauc_of(file: Path, statistics: str | None, pooling: str, seed: int, example
 
 def main() -> None:
     """Run it."""
-    options = parse_options(str(__doc__).splitlines()[0], seeds=3, quick="100,000 examples of each")
+    options = parse_options(
+        str(__doc__).splitlines()[0], seeds=3, quick="use only 100,000 examples of each log"
+    )
     data, examples = data_folder(), 100_000 if options.quick else 1_000_000
     with tempfile.TemporaryDirectory(prefix="trilith-attention-") as made:
         folder = Path(made)

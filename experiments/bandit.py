@@ -1,8 +1,7 @@
-"""Exploration: the regret of each policy on made-up sites, and estimates from logs.
+"""Measure the regret of exploration policies on simulated sites, and test off-policy estimates on real logs.
 
-Visitors come one after another, and the server chooses what they see. What they like is known (tools.demo.site), so the
-regret is too: clicks that the best choice would have brought, less those of what was chosen. New items come all the time, and
-whoever always shows what looks best never finds out about some of them.
+Visitors' preferences are known (tools.demo.site). Regret is the expected clicks of the best choice minus those of the
+server's choice. New items arrive constantly, and a greedy policy never discovers some of them.
 """
 
 from __future__ import annotations
@@ -173,7 +172,7 @@ def rates_so_far(items: I64, clicks: F64) -> tuple[F64, F64]:
 def find(effort: Effort) -> Finding:
     most = effort.of(100, VISITS, VISITS)
     found = each(regret, list(POLICIES), effort.seeds, [most])[:, :, 0].cumsum(axis=2)
-    figure, [axes] = panels([""], "visits", "clicks lost to the best choice")
+    figure, [axes] = panels([""], "visits", "regret in clicks")
     rows, marks = [], range(most // 10, most + 1, most // 10)
     for name, sums in zip(POLICIES, found, strict=True):
         rows.append((name, mean(sums[:, -1], 0), gain(sums[:, -1], found[0, :, -1], 0)))

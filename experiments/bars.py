@@ -1,7 +1,7 @@
-"""What can be had of the protocol of BARS (Zhu et al. 2021) on the first 10,000 records of Criteo and Avazu.
+"""Run the BARS protocol (Zhu et al. 2021) on the first 10,000 records of Criteo and Avazu.
 
-As for its sets x4_001: a random split of 8 : 1 : 1, values that are rare in what is learned from become one, Criteo's numbers become
-ids, and passes end when the second part's AUC falls. Published figures are of FuxiCTR, tuned, on 45 and 40 million records.
+As in its x4_001 datasets, the split is a random 8:1:1, rare values are merged, Criteo's numbers become IDs, and training
+stops when validation AUC falls. The published results are for tuned FuxiCTR models on 45 and 40 million records.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Calibration by segment where the rate of clicks triples at once, with Platt scaling at the door and without.
+"""Measure calibration by segment after the CTR suddenly triples, with and without Platt scaling.
 
-Predicted over observed clicks, of the device for which that is furthest from 1, before any example was learned from: in the
-window before the shift, in which it happens, and after. And what the scaling costs a request.
+The metric is predicted over observed clicks for the worst-calibrated device, by progressive validation, in the windows
+before, during and after the shift. The script also measures the latency that scaling adds to a request.
 
     python -m experiments.calibration
 """
@@ -136,7 +136,7 @@ def plot(figures: list[dict[str, Any]]) -> Figure:
         for one in figures:
             if one["model"] == model:
                 lines = axes.plot(one["ratios"], color="C0" if one["scaled"] else "C1", marker=".")
-                lines[0].set_label("scaled" if one["scaled"] else "as the model says")
+                lines[0].set_label("scaled" if one["scaled"] else "without scaling")
         axes.set(title=model, xlabel=f"window of {WINDOW:,} records")
         axes.set_xticks(range(WINDOWS))
         axes.grid(alpha=0.3)

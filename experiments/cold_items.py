@@ -1,8 +1,8 @@
-"""What the title of an item is worth while nobody has seen it: python -m experiments.cold_items
+"""Measure how much a title feature helps with cold-start items: python -m experiments.cold_items
 
-DeepFM on MovieLens (Harper and Konstan 2015) in the order of time: 100K, and half of 1M. A rating of 4 or more is positive. GAUC is
-over each user's ratings of films that the stream first had within the hour before, each predicted before it is learned. Intervals are
-of 95 %, over the seeds of the initial values, from 0 on. Needs the extra text, and the data beside the repository.
+DeepFM trains in time order on MovieLens 100K and half of 1M (Harper and Konstan 2015). Ratings of 4 or more are positive.
+Progressive GAUC covers each user's ratings of movies that first appeared within the last hour. The 95% intervals are over
+initialization seeds, starting at 0. The script needs the `text` extra and the public datasets.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A row for each id, against ids that are hashed into a space of fixed size (Monolith, table 1 and figure 7).
+"""Compare collision-free embeddings with a fixed-size hashed table (Monolith, table 1 and figure 7).
 
-DeepFM learns who likes which film of MovieLens, pass by pass, and predicts a random tenth that it never sees. An id becomes
-md5(str(id)) % space; users and films have a space each.
+DeepFM trains on MovieLens for several passes and predicts a random 10% holdout. Each ID becomes md5(str(id)) % space,
+with separate hash spaces for users and movies.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""Put what papers claim, and what teams run today, to the test. docs/reference/evidence.md says what came of it.
+"""Test claims from papers, and compare Trilith with other tools. The results are in docs/reference/evidence.md.
 
-    python -m experiments all                 everything, in about half an hour on 2 cores
-    python -m experiments collisions sync     these; each takes minutes at most
-    python -m experiments admission --full    whole streams and more seeds
-    python -m experiments all --docs          and put tables and plots into docs/reference/evidence.md
+    python -m experiments all                 run everything, in about half an hour on 2 cores
+    python -m experiments collisions sync     run these experiments, in a few minutes each
+    python -m experiments admission --full    use full datasets and more seeds
+    python -m experiments all --docs          also update docs/reference/evidence.md
 
-Each writes NAME.md, NAME.json and NAME.png. It needs the extra `experiments`, and public data where TRILITH_DATA points.
-It ends with 1 where one could not be run; the others still are.
+Each experiment writes NAME.md, NAME.json and NAME.png. Install the `experiments` extra, and set TRILITH_DATA to the public datasets.
+If an experiment fails, the others still run, and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from experiments.finding import Effort, as_json, as_markdown, with_tables, write
 
 # Modules with find(effort) -> Finding.
 CLAIMS = {
-    "river": "River's matrix factorisation on MovieLens 100K, in the order of time",
-    "folds": "Surprise's table of MovieLens 100K, on random folds",
-    "nightly": "LightGBM and CatBoost over live counters, retrained each night",
-    "bars": "the protocol of BARS on the heads of Criteo and Avazu",
-    "collisions": "a row for each id against hashed ids (Monolith, figure 7)",
-    "sync": "AUC by the interval between syncs (Monolith, table 2)",
-    "lost_updates": "AUC where shards fall back to a snapshot (Monolith, 3.2.2)",
-    "admission": "memory saved on rare ids (McMahan et al., table 2)",
-    "expiry": "memory saved on ids that stay away (Monolith, 2.1)",
-    "optimizers": "FTRL's sparsity, and rates by coordinate (McMahan et al., table 1; He et al., 3.2)",
-    "encoding": "weights in fewer bits (McMahan et al., 4.1)",
-    "negatives": "learning from a share of the negatives (McMahan et al., 4.6)",
-    "confidence": "whether the model knows how sure it is (McMahan et al., 6)",
-    "freshness": "a model that is days old (He et al., figure 2)",
-    "spectrum": "from a new model each day to one that learns from each event, and tiers",
+    "river": "comparison with River on MovieLens 100K, in time order",
+    "folds": "comparison with Surprise on random folds of MovieLens 100K",
+    "nightly": "LightGBM and CatBoost with real-time counters, retrained each night",
+    "bars": "the BARS protocol on the first records of Criteo and Avazu",
+    "collisions": "collision-free versus hashed embeddings (Monolith, figure 7)",
+    "sync": "AUC by sync interval (Monolith, table 2)",
+    "lost_updates": "AUC when shards revert to a snapshot (Monolith, 3.2.2)",
+    "admission": "memory saved by not admitting rare IDs (McMahan et al., table 2)",
+    "expiry": "memory saved by expiring unused IDs (Monolith, 2.1)",
+    "optimizers": "FTRL sparsity and per-coordinate learning rates (McMahan et al., table 1; He et al., 3.2)",
+    "encoding": "quantized weights (McMahan et al., 4.1)",
+    "negatives": "negative downsampling (McMahan et al., 4.6)",
+    "confidence": "accuracy of uncertainty estimates (McMahan et al., 6)",
+    "freshness": "quality by model age in days (He et al., figure 2)",
+    "spectrum": "daily retraining versus online training and base models",
     "workers": "model quality with 1 to 32 workers",
-    "forgetting": "what replay keeps of the past",
-    "bandit": "what exploration costs and saves",
+    "forgetting": "how much forgetting replay prevents",
+    "bandit": "regret of exploration policies",
 }
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "evidence.md"
 
@@ -51,11 +51,19 @@ def _parser() -> argparse.ArgumentParser:
         epilog="\n".join(f"  {name:14}{what}" for name, what in CLAIMS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("names", nargs="+", choices=["all", *CLAIMS], metavar="NAME", help="or all")
+    parser.add_argument(
+        "names",
+        nargs="+",
+        choices=["all", *CLAIMS],
+        metavar="NAME",
+        help="experiments to run, or all",
+    )
     sizes = parser.add_mutually_exclusive_group()
-    sizes.add_argument("--full", action="store_true", help="whole streams and ten seeds")
-    sizes.add_argument("--quick", action="store_true", help="to see that it works")
-    parser.add_argument("--seeds", type=int, metavar="N", help="2 or more; default: 5")
+    sizes.add_argument("--full", action="store_true", help="use full datasets and ten seeds")
+    sizes.add_argument("--quick", action="store_true", help="run a small smoke test")
+    parser.add_argument(
+        "--seeds", type=int, metavar="N", help="number of seeds, at least 2 (default: 5)"
+    )
     parser.add_argument("--out", type=Path, default=Path("runs/experiments"), metavar="FOLDER")
     parser.add_argument(
         "--docs", action="store_true", help=f"also write to docs/reference/{PAGE.name}"
@@ -81,7 +89,7 @@ def main(*names: str) -> None:
     parser = _parser()
     given = parser.parse_args([*names, *sys.argv[1:]])
     if given.seeds is not None and given.seeds < 2:
-        parser.error("--seeds: an interval needs 2 or more")
+        parser.error("--seeds must be at least 2 to compute a confidence interval")
     effort = Effort(range(0), "full" if given.full else "quick" if given.quick else "usual")
     effort = Effort(range(1, 1 + (given.seeds or effort.of(2, 5, 10))), effort.size)
     options = effort.of(" --quick", "", " --full") + (

@@ -1,7 +1,7 @@
-"""Whether the model knows how sure it is (McMahan et al. 2013, 6), on a made-up stream whose true probabilities are known.
+"""Test the model's uncertainty estimates on a synthetic stream with known probabilities (McMahan et al. 2013, section 6).
 
-Logistic regression learns a stream, and predicts the records that follow. Its deviation of each log-odds is compared with the true
-error, and with the spread among 32 models that each learned a random half: the paper's yardstick.
+Logistic regression trains on a stream and predicts the following records. The predicted standard deviation of each logit is
+compared with the true error, and with the spread of 32 models that each trained on a random half.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def find(effort: Effort) -> Finding:
     found = each(run, effort.seeds, [effort.of(2_000, 200_000, 2_000_000)])[:, 0]
     said, error, inside, by_models = (found[:, at].T for at in range(4))
     columns = [[mean(one, 2) for one in each_fifth] for each_fifth in (said, error, by_models)]
-    figure, [axes] = panels([""], "fifth of the predictions", "log-odds, root mean square")
+    figure, [axes] = panels([""], "quintile of predictions", "log-odds, root mean square")
     headings = (
         "predicted standard deviation",
         "true error",

@@ -1,6 +1,6 @@
-"""What serving weights in fewer bits costs (McMahan et al. 2013, 4.1).
+"""Measure the quality cost of quantizing served weights (McMahan et al. 2013, section 4.1).
 
-A model learns the first nine tenths of MovieLens, and predicts the last with its rows as a replica reads them.
+A model trains on the first 90% of MovieLens, and predicts the rest with the weights that a replica would decode.
 """
 
 from __future__ import annotations

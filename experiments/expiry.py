@@ -1,6 +1,6 @@
-"""What expiry saves and costs (Monolith, 2.1): a factorisation machine whose ids lose their rows when they stay away.
+"""Measure the memory savings and quality cost of expiring a factorization machine's unused IDs (Monolith, section 2.1).
 
-Rows are those alive after nine days. Bytes are the most that the table ever took. AucLoss is 1 - AUC, progressive.
+Rows are counted after nine days. Bytes are the table's peak size. AucLoss is 1 - progressive AUC.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What an experiment finds, and how it is written down: tables as Markdown and JSON, and a plot."""
+"""The results of an experiment, and their output as Markdown, JSON and a plot."""
 
 from __future__ import annotations
 

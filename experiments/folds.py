@@ -1,6 +1,6 @@
-"""Surprise's table against our defaults: MovieLens 100K in five random folds, after one pass and after several.
+"""Compare Trilith's defaults with Surprise on five random folds of MovieLens 100K, after one or more passes.
 
-Published figures are those of Surprise's README. Its two fastest models also run here, on the same folds, where it is installed.
+The published results are from Surprise's README. If Surprise is installed, its two fastest models run on the same folds.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def find(effort: Effort) -> Finding:
     rows: list[Any] = [
         (f"Surprise, {n}", f"{one:.3f}", here.get(n, "")) for n, one in PUBLISHED.items()
     ]
-    figure, [axes] = panels([""], "passes", "RMSE; less is better")
+    figure, [axes] = panels([""], "passes", "RMSE; lower is better")
     for kind, by_fold in zip(KINDS, found, strict=True):
         by_pass = [mean(one) for one in by_fold.T]
         curve(axes, range(1, passes + 1), by_pass, f"Trilith, {kind}")

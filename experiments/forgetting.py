@@ -1,8 +1,8 @@
-"""What a model that follows its stream forgets, and what replay keeps, by the share of examples that come again.
+"""Measure how much an online model forgets, and how much each replay fraction prevents.
 
-The effect of every item drifts, and ids come and go. One record in twenty of the first part is held out: nothing learns
-from it, and it is scored once the model has learned what comes after. So there are two losses: of history, and
-of the present, which is predicted before it is learned from. The loss of the true probabilities is taken off both.
+Item effects drift, and IDs appear and disappear. One in twenty early records is held out and scored at the end, which
+gives the loss on old data. Progressive validation gives the loss on current data. The log loss of the true probabilities
+is subtracted from both.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def excess(model: OnlineModel, records: pa.RecordBatch) -> F64:
 
 def find(effort: Effort) -> Finding:
     found = each(run, SHARES, effort.seeds, [effort.of(20_000, 600_000, 600_000)])[:, :, 0]
-    figure, [axes] = panels([""], "replay", "log loss above that of the truth")
+    figure, [axes] = panels([""], "replay", "excess log loss")
     names = "old data", "current data"
     columns = [[mean(one[:, at], 3) for one in found] for at in range(len(names))]
     for name, column in zip(names, columns, strict=True):

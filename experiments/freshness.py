@@ -1,7 +1,7 @@
-"""What a model loses with each day of its age (He et al. 2014, figure 2).
+"""Measure how a model degrades with each day of age (He et al. 2014, figure 2).
 
-Each midnight a factorisation machine that has learned all before predicts the next seven days. Only days that were predicted at
-all seven ages count. Their labels are the same, so log loss changes as the paper's normalised entropy does.
+Each midnight, a factorization machine trained on all earlier data predicts the next seven days. Only days predicted at all
+seven ages count. Their labels are the same, so log loss is proportional to the paper's normalized entropy.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What the guard does over simulated months: clean streams of all kinds, which it must let pass, and poisoned ones.
+"""Test the guard on simulated months of traffic. It must accept clean streams and detect corrupted ones.
 
-Windows are drawn as the sums that workers would report, so that a month takes seconds. Each seed is another
-stream: its rate, its days, weeks and holidays, its trend, its bursts, how many of its values are new.
+The script samples the per-window sums that workers would report, so a month takes seconds. Each seed gives a different
+rate, daily and weekly cycle, trend, set of holidays and bursts, and fraction of new values.
 """
 
 from __future__ import annotations
@@ -135,10 +135,14 @@ def seeds_in(text: str) -> range:
 def main() -> None:
     """Run everything, two streams at a time."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--months", default="0:50", help="seeds of clean months, begin:end")
-    parser.add_argument("--poisoned", default="0:5", help="seeds of streams for each poison")
     parser.add_argument(
-        "--out", type=Path, default=Path("runs/experiments"), help="for the figures"
+        "--months", default="0:50", help="seed range for the clean months, as begin:end"
+    )
+    parser.add_argument(
+        "--poisoned", default="0:5", help="seeds of the streams for each kind of corruption"
+    )
+    parser.add_argument(
+        "--out", type=Path, default=Path("runs/experiments"), help="directory for the results"
     )
     options = parser.parse_args()
     with ProcessPoolExecutor(min(2, processors())) as pool:
@@ -166,7 +170,8 @@ def main() -> None:
             ]
         )
     show(
-        ["poison", "held within a window", "median", "longest", "resumed", "let go too early"], rows
+        ["poison", "held within a window", "median", "longest", "resumed", "released too early"],
+        rows,
     )
     options.out.mkdir(parents=True, exist_ok=True)
     figures = {

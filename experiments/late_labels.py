@@ -1,8 +1,8 @@
-"""What waiting for labels costs, and what not waiting does: the joiner's policies on a stream with known delays.
+"""Compare the joiner's policies for delayed labels on a stream with known delays.
 
-Items come and go within minutes, and a click comes a minute after its impression on the average. Each
-impression is predicted when it is shown, by a model that has learned what the joiner had written by then; the
-loss is that against the label it gets in the end. An oracle knows every label at once.
+Items live for minutes, and a click follows its impression after one minute on average. Each impression is predicted when
+it is shown, by a model trained on the joiner's output so far, and is scored against its final label. The oracle model
+receives every label without delay.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What it costs where shards fall back to their last snapshot, and the stream is not read again (Monolith, 3.2.2).
+"""Measure the quality cost of reverting shards to a snapshot without replaying the stream (Monolith, section 3.2.2).
 
-A factorisation machine predicts each record and then learns from it. Now and then the rows of some buckets become what they
-were a while before. Trilith itself loses nothing in a failure; this says what that is worth.
+A factorization machine trains with progressive validation, and the rows of some buckets are periodically reverted.
+Trilith loses no updates in a failure, and this experiment shows the value of that guarantee.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def run(stream: str, failure: Failure, seed: int, part: int) -> float:
 
 def find(effort: Effort) -> Finding:
     found = each(run, NAMES, list(FAILURES.values()), effort.seeds, [loaded(NAMES, effort)])[..., 0]
-    figure, every = panels(NAMES, "AUC against a model that loses nothing", height=2.8)
+    figure, every = panels(NAMES, "AUC change from lost updates", height=2.8)
     columns = []
     for axes, one in zip(every, found, strict=True):
         gains = [gain(areas, one[0]) for areas in one]

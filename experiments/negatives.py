@@ -1,7 +1,7 @@
-"""Learning from a share of the negatives: calibration and AUC by that share, with both corrections.
+"""Measure calibration and AUC under negative downsampling, with both correction methods.
 
-Rare clicks on a stream whose ids come and go. Every example is predicted before any of its batch is learned from,
-those that are left out as well, and compared with its true probability.
+The stream has rare clicks and short-lived IDs. Every example, including the dropped ones, is predicted before its batch
+is trained on, and is compared with its true probability.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ def run(seed: int, size: int) -> list[tuple[float, float]]:
 def find(effort: Effort) -> Finding:
     found = each(run, effort.seeds, [effort.of(20_000, 1_000_000, 2_500_000)])
     found = found.reshape(len(effort.seeds), len(CORRECTIONS), len(RATES), 2)
-    figure, (left, right) = panels(["predicted / true clicks", "AUC against all"], "negatives kept")
+    figure, (left, right) = panels(
+        ["predicted / true clicks", "AUC change from downsampling"], "negatives kept"
+    )
     kept, columns = [f"{100 * rate:.0f} %" for rate in RATES], []
     for correction, one in zip(CORRECTIONS, found.transpose(1, 2, 3, 0), strict=True):
         ratios = [mean(of_rate[0], 3) for of_rate in one]

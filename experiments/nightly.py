@@ -1,10 +1,10 @@
-"""A model that learns from the live stream, against boosted trees that are trained each night.
+"""Compare an online model with boosted trees that are retrained every night.
 
-Two news sites, page by page: a week of EB-NeRD and nine days of Globo.com, of one user in eight unless it is --full. Trilith is given
-the raw columns and `statistics: auto`. LightGBM and CatBoost get counters that are live, and are retrained every midnight. All predict
-each day before they learn from it. Means are over days, weighted by examples, without the first two; intervals by drawing days.
+The data is one week of EB-NeRD and nine days of Globo.com (one user in eight, or all with --full). Trilith gets raw columns
+and `statistics: auto`. LightGBM and CatBoost get real-time counters. Every model predicts a day before it trains on that day.
+Means are weighted by examples and exclude the first two days. Intervals come from a bootstrap over days.
 
-The logs, the counters and LightGBM's replay lie beside the repository (shared/data, shared/nightly) and are no part of it.
+The logs, the counters and LightGBM's replay script are not part of the repository (shared/data, shared/nightly).
 """
 
 from __future__ import annotations

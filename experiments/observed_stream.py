@@ -1,4 +1,4 @@
-"""Streams of all kinds, drawn as the sums of each window that workers would report, and what can go wrong with them."""
+"""Simulated clean and corrupted streams, sampled as the per-window sums that workers would report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job's model that learns and predicts as records are handed to it, in this thread."""
+"""A job's model that trains and predicts on given records in the calling thread."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class OnlineModel:
         for begin in range(0, records.num_rows, self._batch_size):
             learned = self._learn(records.slice(begin, self._batch_size)).learned
             if learned.probabilities is None:
-                raise RuntimeError(f"a batch was not learned: {learned.dropped}")
+                raise RuntimeError(f"a batch was dropped: {learned.dropped}")
             found.append(learned.probabilities)
         return np.concatenate(found)
 

@@ -1,7 +1,7 @@
-"""Weights that are not zero against AUC, by optimizer (McMahan et al. 2013, table 1 and 3.1; He et al. 2014, 3.2).
+"""Compare optimizers by sparsity and AUC (McMahan et al. 2013, table 1 and section 3.1; He et al. 2014, section 3.2).
 
-Logistic regression, each record predicted before it is learned. Each kind of optimizer gets the best of a few rates on seed 0,
-which no figure is of; our default gets nothing. "After k" is the paper's OGD-Count: a weight stays zero until its id came k times.
+The model is logistic regression with progressive validation. Each optimizer except the default is tuned on seed 0, which is
+not reported. "After k" is the paper's OGD-Count: a weight stays zero until its ID has occurred k times.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _at_best_rate(
 
 def find(effort: Effort) -> Finding:
     part = loaded(NAMES, Effort(range(effort.seeds.stop), effort.size))
-    figure, every = panels(NAMES, "weights that are not zero", "AucLoss against ftrl, %", height=4)
+    figure, every = panels(NAMES, "nonzero weights", "AucLoss against ftrl, %", height=4)
     tables = []
     for axes, stream in zip(every, NAMES, strict=True):
         tried = each(run, [stream], [Setting(kind) for kind in TUNED], RATES, [0], [part])

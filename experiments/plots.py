@@ -1,4 +1,4 @@
-"""The plots of findings: at most two panels abreast, so that they can be read on a phone."""
+"""Plots for experiments, at most two panels wide so that they are readable on a phone."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What experiments share: their arguments, means over seeds with intervals, and plots."""
+"""Shared helpers for experiments: arguments, means with confidence intervals, and plots."""
 
 from __future__ import annotations
 
@@ -45,16 +45,19 @@ def parse_options(description: str, *, seeds: int = 6, quick: str | None = None)
     """--seeds N and --out FOLDER from the command line; --quick, where this says what it leaves out."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
-        "--seeds", type=int, default=seeds, help="streams to average over, 2 or more"
+        "--seeds", type=int, default=seeds, help="number of streams to average over, at least 2"
     )
     parser.add_argument(
-        "--out", type=Path, default=Path("runs/experiments"), help="for the plot and the figures"
+        "--out",
+        type=Path,
+        default=Path("runs/experiments"),
+        help="directory for the plot and the results",
     )
     if quick is not None:
         parser.add_argument("--quick", action="store_true", help=quick)
     arguments = parser.parse_args()
     if arguments.seeds < 2:
-        parser.error("--seeds: an interval needs 2 or more")
+        parser.error("--seeds must be at least 2 to compute a confidence interval")
     return Options(arguments.seeds, arguments.out, getattr(arguments, "quick", False))
 
 

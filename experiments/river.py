@@ -1,6 +1,6 @@
-"""River's matrix factorisation against our defaults: MovieLens 100K in the order of time, each rating predicted before it is learned.
+"""Compare Trilith's defaults with River's matrix factorization on MovieLens 100K, by progressive validation in time order.
 
-River's models have the settings of its tutorial on matrix factorisation, which has the published figures. A seed draws initial weights.
+River's settings and published results come from its matrix factorization tutorial. The seed determines the initial weights.
 """
 
 from __future__ import annotations
@@ -60,6 +60,6 @@ def find(effort: Effort) -> Finding:
     found = [mean(one) for one in each(run, MODELS, effort.seeds, [most])[..., 0]]
     names = [name if name in PUBLISHED else f"Trilith, {name}" for name in MODELS]
     rows = [(name, PUBLISHED.get(name, ""), one) for name, one in zip(names, found, strict=True)]
-    figure, [axes] = panels([""], "progressive RMSE; less is better", height=2.2)
+    figure, [axes] = panels([""], "progressive RMSE; lower is better", height=2.2)
     dots(axes, names, found)
     return Finding([Table(("model", "RMSE, published", "RMSE, measured"), rows)], figure)

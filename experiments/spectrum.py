@@ -1,10 +1,10 @@
-"""From a new model every day to learning from each event: what freshness is worth, and what it costs.
+"""Measure the benefit and cost of model freshness, from daily retraining to online training.
 
-One factorisation machine over the same events in all. Every event is predicted with the weights that replicas would have: those of the last
-midnight, the last hour, and so on down to ten minutes. Then it is learned from.
+Every variant trains the same factorization machine on the same events. Each event is first predicted with the weights that
+replicas would have, which are synced between once a day and every ten minutes.
 
-Globo: nine days of clicks on news, each beside an article that others read shortly before (TRILITH_DATA). Made up: nine days on which
-items live for a day, and their appeal turns in two.
+Both streams cover nine days. Globo has news clicks, each paired with a recently read article (TRILITH_DATA). In the synthetic
+stream, items live for one day, and their appeal drifts over two days.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ def _learn(model: OnlineModel, records: pa.RecordBatch, step: int) -> None:
 
 def find(effort: Effort) -> Finding:
     found = each(run, NAMES, WAYS, effort.seeds, [loaded(NAMES, effort)])[..., 0, :]
-    figure, every = panels(NAMES, "log loss against served daily")
+    figure, every = panels(NAMES, "log loss vs. daily sync")
     names, tables = [way.name for way in WAYS], []
     for axes, stream, by_way in zip(every, NAMES, found, strict=True):
         gains = [gain(one[:, 1], by_way[DAILY, :, 1]) for one in by_way]

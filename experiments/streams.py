@@ -1,6 +1,6 @@
-"""The streams of experiments, as records with ids, LABEL and TIME, and how predictions of them are scored.
+"""The datasets for experiments, as records with IDs, LABEL and TIME, and the metrics that score predictions.
 
-A seed draws a made-up stream, or a sample of a public one. Streams are kept, so processes that are forked have them.
+A seed selects a synthetic stream or a sample of a public one. Streams are cached, so forked processes inherit them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def data_file(name: str) -> Path:
     """Raises FileNotFoundError."""
     if not (DATA / name).exists():
         raise FileNotFoundError(
-            f"there is no {name} in {DATA}; point TRILITH_DATA to the public data"
+            f"{name} is missing from {DATA}; point TRILITH_DATA to the public data"
         )
     return DATA / name
 

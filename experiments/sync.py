@@ -1,6 +1,6 @@
-"""AUC by the interval at which replicas get what was learned (Monolith, table 2 and figures 9 and 10).
+"""Measure AUC by the interval at which replicas receive new weights (Monolith, table 2 and figures 9 and 10).
 
-DeepFM learns seven days. Over the last two it learns on, and each record is predicted with the weights of the last sync.
+DeepFM trains on seven days. It keeps training for two more, and predicts each record with the weights of the last sync.
 """
 
 from __future__ import annotations

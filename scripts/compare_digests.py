@@ -1,18 +1,17 @@
 # ruff: noqa: INP001, T201  # a command, not a package
-"""Run the same jobs with this tree and with another commit, and compare what they end in, bit for bit.
+"""Run the same jobs with the working tree and with another commit, and compare the results bit for bit.
 
     python scripts/compare_digests.py --against REV [--checkout FOLDER] [--json F] [--only NAME ...]
 
-Compared are the digest of all shards, the progressive metrics and, of jobs with a store, the positions of
-the last checkpoint. The jobs (digest_cases.py): the other commit's examples whose data is at hand,
-made-up ones for what these leave out, and jobs that stop on their way or that ps-admin of the same tree
-changes in mid-stream. The latter must also end, in each tree, as a job that was left alone.
+The script compares digests, progressive metrics and the stream positions of the last checkpoint. The jobs (digest_cases.py)
+are the other commit's examples whose data is available, additional synthetic jobs, and jobs that are stopped or changed by
+ps-admin in mid-stream. An interrupted job must also match an uninterrupted job of the same tree.
 
-Training is paused before a job is changed, at whatever batch it has come to: where that is must not
-matter. A rollback goes back to the end of an earlier run, which both trees have at the same position.
+Training is paused at an arbitrary batch before a change, because the position must not matter. A rollback returns to
+the end of an earlier run, which is the same position in both trees.
 
-Exit code 1: something differs, or a job failed. All jobs take about five minutes on two cores, and
-compiling the other commit's kernels a few more; --checkout keeps them for the next time.
+The exit code is 1 if results differ or a job fails. All jobs take about five minutes on two cores. Compiling the other
+commit's kernels takes a few more minutes, and --checkout keeps them for the next run.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ def chosen(found: Iterable[Case], only: Sequence[str]) -> list[Case]:
     by_name = {case.name: case for case in found}
     unknown = [name for name in only if name not in by_name]
     if unknown:
-        sys.exit(f"there is no job {', '.join(unknown)}; there are {', '.join(by_name)}")
+        sys.exit(f"unknown job {', '.join(unknown)}; choose from {', '.join(by_name)}")
     wanted = set(only or by_name)
     wanted |= {case.as_in for name, case in by_name.items() if name in wanted and case.as_in}
     return [case for name, case in by_name.items() if name in wanted]
@@ -95,7 +94,7 @@ def compare(case: Case, trees: Sequence[Tree], done: Mapping[str, Outcome]) -> O
     if case.as_in is not None:
         alone = done[case.as_in]
         if alone.error:
-            outcome.error = f"{case.as_in} failed, which it is compared with"
+            outcome.error = f"the reference job {case.as_in} failed"
             return outcome
         for tree, end, other in zip(trees, ends, (alone.before, alone.after), strict=True):
             shared = {name: end[name] for name in COMPARED}
@@ -122,15 +121,19 @@ def table_of(outcomes: Iterable[Outcome], trees: Sequence[Tree]) -> Table:
 def parse_options() -> argparse.Namespace:
     """The command line."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--against", required=True, metavar="REV", help="the other commit")
+    parser.add_argument(
+        "--against", required=True, metavar="REV", help="the commit to compare with"
+    )
     parser.add_argument(
         "--checkout",
         type=Path,
         metavar="FOLDER",
-        help="where its files and compiled kernels are, or are to be and stay",
+        help="directory that keeps the other commit's files and compiled kernels between runs",
     )
-    parser.add_argument("--json", type=Path, metavar="F", help="write all that was compared there")
-    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="only these jobs")
+    parser.add_argument(
+        "--json", type=Path, metavar="F", help="write all compared values to this JSON file"
+    )
+    parser.add_argument("--only", nargs="+", default=[], metavar="NAME", help="run only these jobs")
     return parser.parse_args()
 
 

@@ -1,5 +1,5 @@
 # ruff: noqa: INP001  # part of the command compare_digests
-"""The jobs whose ends compare_digests compares, and how each of them is run with a tree."""
+"""The jobs that compare_digests compares, and the code that runs each job with a given tree."""
 
 from __future__ import annotations
 
@@ -211,7 +211,7 @@ def _lacks(example: Path) -> str:
     needs = re.search(rf"\$\{{{DATA_VARIABLE}\b[^}}]*\}}/(\S+)", text)
     if needs is None or (data_folder() / needs[1]).exists():
         return ""
-    return f"there is no {data_folder() / needs[1]}; {DATA_VARIABLE} says where data is"
+    return f"{data_folder() / needs[1]} is missing; set {DATA_VARIABLE} to the data directory"
 
 
 def _example(tree: Tree, folder: Path, *, file: Path) -> End:

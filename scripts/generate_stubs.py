@@ -1,10 +1,10 @@
 # ruff: noqa: INP001, T201  # a command, not a package
-"""Compile proto/ into the Python stubs that are committed beside their users.
+"""Compile proto/ into the committed Python stubs.
 
-    python scripts/generate_stubs.py            write them
-    python scripts/generate_stubs.py --check    fail, naming the files, where the committed ones differ
+    python scripts/generate_stubs.py            write the stubs
+    python scripts/generate_stubs.py --check    fail and list the stubs that are out of date
 
-Run it with the versions that pyproject.toml pins in its dev extra: other versions write other bytes.
+Use the generator versions that the dev extra pins in pyproject.toml, because other versions produce different output.
 """
 
 from __future__ import annotations
@@ -100,7 +100,11 @@ def _numbers(dotted: str) -> tuple[int, ...]:
 def main() -> int:
     """Write or check the stubs; 1 where a check fails."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--check", action="store_true", help="compare only, write nothing")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="check that the stubs are up to date instead of writing them",
+    )
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         generated = compile_stubs(Path(folder))

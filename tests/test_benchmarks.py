@@ -23,13 +23,13 @@ def test_every_benchmark_that_it_names_is_there() -> None:
 @pytest.mark.system
 def test_it_says_how_a_benchmark_ended() -> None:
     assert run(["true"], 60.0) is None
-    assert run([sys.executable, "-c", "raise SystemExit(3)"], 60.0) == "ended with 3"
+    assert run([sys.executable, "-c", "raise SystemExit(3)"], 60.0) == "exited with code 3"
 
 
 @pytest.mark.system
 def test_one_that_hangs_is_ended_with_its_servers(tmp_path: Path) -> None:
     script = f"trap '' INT; sleep 600 & echo $! > {tmp_path}/pid; wait"
-    assert "did not end within 1 s" in str(run(["sh", "-c", script], 1.0, grace_s=0.1))
+    assert "did not finish within 1 s" in str(run(["sh", "-c", script], 1.0, grace_s=0.1))
     pid = int((tmp_path / "pid").read_text())
 
     def has_ended() -> bool:
