@@ -19,7 +19,7 @@ class Clock(Protocol):
         ...
 
 
-def thread_processor_s() -> float:
+def thread_cpu_s() -> float:
     """Return the CPU time that the calling thread has used, in seconds."""
     return time.thread_time()
 

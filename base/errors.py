@@ -218,10 +218,10 @@ class OperationCancelledError(JobBusyError):
 class NoStoreError(PsError):
     """An operation needs a checkpoint store, but the job has none."""
 
-    def __init__(self, asked: str) -> None:
-        self.asked = asked
+    def __init__(self, requested: str) -> None:
+        self.requested = requested
         super().__init__(
-            f"{asked} needs a checkpoint store, but this job has none; add store: {{url: ...}} to the "
+            f"{requested} needs a checkpoint store, but this job has none; add store: {{url: ...}} to the "
             "job file, or run the job with --store URL"
         )
 
@@ -240,12 +240,12 @@ class ShardUnavailableError(PsError):
 class NotLeadingError(PsError):
     """A request for a shard's leader reached another process. Refresh the routing table."""
 
-    def __init__(self, where: str, asked: str, holds: str) -> None:
+    def __init__(self, where: str, requested: str, holds: str) -> None:
         self.where = where
-        self.asked = asked
+        self.requested = requested
         self.holds = holds
         super().__init__(
-            f"{where} rejected a request for {asked} because {holds}; look up the current leader of the "
+            f"{where} rejected a request for {requested} because {holds}; look up the current leader of the "
             "shard"
         )
 
@@ -280,11 +280,11 @@ class TokenRefusedError(PsError):
 class ShardFaultError(PsError):
     """A request failed because of an internal error in the shard's process."""
 
-    def __init__(self, asked: str, fault: str) -> None:
-        self.asked = asked
+    def __init__(self, requested: str, fault: str) -> None:
+        self.requested = requested
         self.fault = fault
         super().__init__(
-            f"{asked} failed inside the shard's process ({fault}); see that process's log"
+            f"{requested} failed inside the shard's process ({fault}); see that process's log"
         )
 
 

@@ -34,8 +34,8 @@ class JsonFormatter(logging.Formatter):
 def json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
     """Format a log entry as JSON without a trailing newline. at_s is a Unix timestamp."""
     at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")
-    told = {"at": at, "level": level, "message": message, **more}
-    return json.dumps(told, ensure_ascii=False, default=str)
+    reported = {"at": at, "level": level, "message": message, **more}
+    return json.dumps(reported, ensure_ascii=False, default=str)
 
 
 def configure_logging() -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _ROOT = Path("/")
 
 
-def processors(root: Path = _ROOT, affinity: int | None = None) -> int:
+def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
     """Return the number of CPUs that this process can use, rounded up and at least 1.
 
     root: The folder that contains proc and sys. affinity: Overrides the size of the CPU affinity mask.
@@ -42,7 +42,7 @@ def free_memory_share(root: Path = _ROOT) -> float:
 
     The tightest limit applies. The page cache counts as free.
     """
-    machine = _figures(root / "proc/meminfo")
+    machine = _metrics(root / "proc/meminfo")
     total = machine.get("MemTotal:", 0)
     shares = [machine.get("MemAvailable:", total) / total] if total else [1.0]
     for group in _groups(root, "memory"):
@@ -51,7 +51,7 @@ def free_memory_share(root: Path = _ROOT) -> float:
         # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
         if not (used and limit and limit[0].isdecimal() and 0 < int(limit[0]) < total << 10):
             continue
-        of_group = _figures(group / "memory.stat")
+        of_group = _metrics(group / "memory.stat")
         cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
         shares.append(1 - (int(used[0]) - cached) / int(limit[0]))
     return max(0.0, min(shares))
@@ -80,7 +80,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 yield root / "sys/fs/cgroup" / tree / group
 
 
-def _figures(file: Path) -> dict[str, int]:
+def _metrics(file: Path) -> dict[str, int]:
     """Parse a file whose lines each hold a name and a number."""
     lines = (line.split() for line in _text(file).splitlines())
     return {words[0]: int(words[1]) for words in lines if len(words) > 1 and words[1].isdecimal()}

@@ -19,7 +19,7 @@ def run_behind_training() -> None:
     _give_way(_SAVING)
 
 
-def run_behind_answers() -> None:
+def run_behind_serving() -> None:
     """Lower the priority of this thread and its future children below shards, replicas and coordinator.
 
     Training uses all the CPU that it can get, which must not delay requests or failover.

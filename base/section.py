@@ -99,8 +99,8 @@ def _file_form(cls: Any) -> Any:
     )
     form.__module__, form.__doc__ = cls.__module__, cls.__doc__
     # Some pydantic releases omit a dataclass's docstring from the schema.
-    told = {"description": cleandoc(cls.__doc__)}
-    config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": told}
+    reported = {"description": cleandoc(cls.__doc__)}
+    config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": reported}
     form.__pydantic_config__ = config  # type: ignore[attr-defined]
     return form
 
@@ -151,11 +151,11 @@ def duration_of(value: object) -> float:
         except ValueError:
             seconds = -1.0
     if not seconds >= 0:
-        raise _refusal(
+        raise _rejection(
             "duration", "it should be a duration such as 250ms, 30s, 5m, 6h, 7d, or seconds"
         )
     if seconds > _LONGEST_S:
-        raise _refusal("duration", "it should be at most 100 years (36500d)")
+        raise _rejection("duration", "it should be at most 100 years (36500d)")
     return seconds
 
 
@@ -172,11 +172,11 @@ def size_of(value: object) -> int:
         except OverflowError:
             n_bytes = _LARGEST_BYTES + 1
         except ValueError:
-            raise _refusal(
+            raise _rejection(
                 "size", "it should be a size such as 500MB, 20GiB, or a number of bytes"
             ) from None
     if n_bytes > _LARGEST_BYTES:
-        raise _refusal("size", "it should be at most 1048576TiB")
+        raise _rejection("size", "it should be at most 1048576TiB")
     return n_bytes
 
 
@@ -194,7 +194,7 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
 
     def _check(self, value: float) -> float:
         if value > self._bound:
-            raise _refusal("bound", f"it should be at most {self._limit}")
+            raise _rejection("bound", f"it should be at most {self._limit}")
         return value
 
 
@@ -211,7 +211,7 @@ class written_as:  # noqa: N801  # reads as a part of an annotation
         return handler.generate_schema(self._form)
 
 
-def _refusal(kind: str, message: str) -> ValueError:
+def _rejection(kind: str, message: str) -> ValueError:
     from pydantic_core import PydanticCustomError
 
     return PydanticCustomError(kind, message)

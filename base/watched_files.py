@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     _Stamp = tuple[int, ...]
 
 # The number of forced reloads that this process has been asked for.
-_asked = 0
+_requested = 0
 
 
 def read_all_again() -> None:
     """Treat all watched files as changed, for file systems without reliable modification times."""
-    global _asked  # noqa: PLW0603  # a signal is for the whole process
-    _asked += 1
+    global _requested  # noqa: PLW0603  # a signal is for the whole process
+    _requested += 1
 
 
 class WatchedFiles:
@@ -41,5 +41,5 @@ class WatchedFiles:
     def _stamps(self) -> tuple[_Stamp, ...]:
         found = (path.stat() for path in self._paths)
         return tuple(
-            (one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns, _asked) for one in found
+            (one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns, _requested) for one in found
         )

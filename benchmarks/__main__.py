@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.harness import say
+from benchmarks.harness import notify
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -95,7 +95,7 @@ def main() -> None:
         )
     ends = []
     for name in options.names or NAMES:
-        say(f"\n== {name}")
+        notify(f"\n== {name}")
         command = [
             sys.executable,
             "-m",
@@ -106,9 +106,9 @@ def main() -> None:
         began_s = time.monotonic()
         fault = run([*command, "--quick"] if options.quick else command, options.deadline)
         ends.append((name, time.monotonic() - began_s, fault))
-    say()
+    notify()
     for name, took_s, fault in ends:
-        say(f"{name:12}{took_s:5.0f} s  {fault or 'done'}")
+        notify(f"{name:12}{took_s:5.0f} s  {fault or 'done'}")
     sys.exit(any(fault for _, _, fault in ends))
 
 

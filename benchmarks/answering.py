@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.models import build_model
@@ -31,8 +31,8 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
 from trilith.serving.multiprocess.early_fork import fork_early
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import ServingTable, TableStores
@@ -93,9 +93,9 @@ def serve(processes: int, rows: int) -> None:
                 items = np.arange(begin, min(rows, begin + CANDIDATES))
                 client.predict_packed({"user_id": 1}, {"item_id": items})
     pids = [os.getpid()]
-    if isinstance(server, AnsweringProcesses):
+    if isinstance(server, MultiprocessServer):
         pids += [*server.pids, server.fork_server_pid or os.getpid()]
-    say(json.dumps([pss_bytes(pid) for pid in pids]))
+    notify(json.dumps([pss_bytes(pid) for pid in pids]))
     server.stop()
 
 
@@ -113,14 +113,16 @@ def main() -> None:
         serve(int(sys.argv[2]), int(sys.argv[3]))
         return
     options = parse_options(str(__doc__).splitlines()[0])
-    figures: Figures = {}
+    metrics: Figures = {}
     rows = QUICK_ROWS if options.quick else ROWS
     for processes in (1, PROCESSES):
         found = measured(processes, rows)
-        figures[f"rss_{processes}_mb"] = sum(found) / 1e6
-        say(f"{processes} serving processes: {', '.join(f'{one / 1e6:,.0f}' for one in found)} MB")
-    figures["shared_rss_ratio"] = figures[f"rss_{PROCESSES}_mb"] / figures["rss_1_mb"]
-    finish(options, figures)
+        metrics[f"rss_{processes}_mb"] = sum(found) / 1e6
+        notify(
+            f"{processes} serving processes: {', '.join(f'{one / 1e6:,.0f}' for one in found)} MB"
+        )
+    metrics["shared_rss_ratio"] = metrics[f"rss_{PROCESSES}_mb"] / metrics["rss_1_mb"]
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

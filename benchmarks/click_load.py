@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import say
+from benchmarks.harness import notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
@@ -124,7 +124,7 @@ def running(plan: Plan) -> Iterator[SavedJob]:
     """The job's shards, led, restored from its store, and saved each second."""
     clock = SystemClock()
     fleet = LocalFleet(plan, clock, replicas=0)
-    coordinator = Coordinator(plan, fleet, clock=clock, say=say)
+    coordinator = Coordinator(plan, fleet, clock=clock, notify=notify)
     try:
         coordinator.start()
         coordinator.wait_whole(START_S)

@@ -28,7 +28,7 @@ TIME = "event_ts_s"
 LABEL = "label"
 # Clicks of Globo that are taken, and from how many before it the item is drawn that is shown beside it.
 _GLOBO_CLICKS, _POOL_CLICKS = 250_000, 20_000
-_MADE_UP_RECORDS = 500_000
+_SYNTHETIC_RECORDS = 500_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ def globo_clicks(seed: int, most: int | None = None) -> pa.Table:
     return pa.table(columns)
 
 
-def _made_up(name: str, spec: ClickStreamSpec) -> Stream:
+def _synthetic(name: str, spec: ClickStreamSpec) -> Stream:
     source = SyntheticClicks(spec)
     chunks = [chunk.columns for chunk in source.read(source.partitions()[0], 0)]
     table = pa.Table.from_batches(chunks)
@@ -149,13 +149,15 @@ def _made_up(name: str, spec: ClickStreamSpec) -> Stream:
 
 def rare() -> Stream:
     """One click in 500."""
-    return _made_up("rare", ClickStreamSpec(_MADE_UP_RECORDS, effects=ClickEffects(bias=-7.0)))
+    return _synthetic("rare", ClickStreamSpec(_SYNTHETIC_RECORDS, effects=ClickEffects(bias=-7.0)))
 
 
 def drift() -> Stream:
     """Items whose appeal turns within minutes, and which are replaced as fast."""
     effects = ClickEffects(drift=1.2, drift_period_s=600.0)
-    return _made_up("drift", ClickStreamSpec(_MADE_UP_RECORDS, item_life_s=600.0, effects=effects))
+    return _synthetic(
+        "drift", ClickStreamSpec(_SYNTHETIC_RECORDS, item_life_s=600.0, effects=effects)
+    )
 
 
 STREAMS: Mapping[str, Callable[[], Stream]] = {

@@ -29,15 +29,16 @@ import pyarrow as pa
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.harness import finish, median, parse_options, say
+from benchmarks.harness import finish, median, notify, parse_options
 from tests.home import use_temporary_home
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
-from trilith.job import load_job, resolve
-from trilith.job.resolve_runtime import Spread
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.job.warmup import warm_up
 from trilith.ps.store.resume import ResumeSpec
 
@@ -169,13 +170,13 @@ def on_the_cluster(
     job_file: Path, store: Path, address: str, records: int, workers: int, shards: int
 ) -> Watch:
     """The job on so many workers and shards."""
-    spread = Spread(shards=shards, workers=workers, standbys=0, replicas=0)
+    spread = ProcessCounts(shards=shards, workers=workers, standbys=0, replicas=0)
     job = JobText.read(job_file, spread=spread, store=str(store))
     watch = Watch(records)
-    with running(job, address, wanted=ResumeSpec(), say=_quiet, step=_quiet) as run:
-        glance = run.follow(threading.Event(), watch.see)
-        if glance is not None:
-            watch.stages = dict(glance.stages)
+    with running(job, address, wanted=ResumeSpec(), notify=_quiet, step=_quiet) as run:
+        poll = run.follow(threading.Event(), watch.see)
+        if poll is not None:
+            watch.stages = dict(poll.stages)
         run.finish()
     return watch
 
@@ -220,7 +221,7 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
     """All of it."""
     job_file = folder / "job.yaml"
     job_file.write_text(JOB.format(folder=folder, batch=BATCH))
-    say(f"writing {records:,} records")
+    notify(f"writing {records:,} records")
     write_log(folder, records)
     local: list[float] = []
     ones: list[Watch] = []
@@ -231,7 +232,7 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
             local.append(in_one_process(job_file, stores[0], records))
             ones.append(on_the_cluster(job_file, stores[1], address, records, 1, 1))
             twos.append(on_the_cluster(job_file, stores[2], address, records, 2, 2))
-            say(
+            notify(
                 f"round {number + 1}: {local[-1]:,.0f} examples/s in one process, "
                 f"{ones[-1].examples_per_s:,.0f} on 1x1, {twos[-1].examples_per_s:,.0f} on 2x2"
             )
@@ -252,11 +253,11 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
         "worker_cpu_us_per_example": 1e6 * cpu_s["Worker"],
         "shard_cpu_us_per_example": 1e6 * cpu_s["Shard"],
         "wire_bytes_per_example": wire_bytes,
-        **_stage_figures("1x1", ones[-1].stages),
+        **_stage_metrics("1x1", ones[-1].stages),
     }
 
 
-def _stage_figures(name: str, stages: Mapping[str, float]) -> Figures:
+def _stage_metrics(name: str, stages: Mapping[str, float]) -> Figures:
     total = sum(stages.values()) or 1.0
     return {f"stage_{name}_{stage}": spent_s / total for stage, spent_s in stages.items()}
 
@@ -270,8 +271,8 @@ def main() -> None:
     options = parse_options(__doc__ or "")
     records, rounds = (200_000, 1) if options.quick else (600_000, 3)
     with tempfile.TemporaryDirectory(prefix="bench-cluster-") as folder:
-        figures = measure(Path(folder), records, rounds)
-    finish(options, figures)
+        metrics = measure(Path(folder), records, rounds)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.parquet as pq
 
-from benchmarks.harness import Options, finish, say
+from benchmarks.harness import Options, finish, notify
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ def measure(folder: Path, model: str, examples: int) -> tuple[F64, F64]:
         alone += cost("train", job, *wanted)
         if json.loads(found.read_text())["digest"] != digests[value]:
             raise RuntimeError(f"{model}, {key}={value}: the model differs from a standalone run")
-    say(
+    notify(
         f"{model:10} compared {compared[0]:6.1f} s ({compared[1]:.1f} s CPU), separate runs {alone[0]:6.1f} s "
         f"({alone[1]:.1f})"
     )
@@ -145,7 +145,7 @@ def main() -> None:
     )
     parser.add_argument("--models", default=",".join(MODELS), help="comma-separated models to run")
     options = parser.parse_args()
-    figures: Figures = {}
+    metrics: Figures = {}
     totals = np.zeros((2, 2))
     with tempfile.TemporaryDirectory(prefix="trilith-") as name:
         folder = Path(name)
@@ -155,11 +155,11 @@ def main() -> None:
             trilith("train", warm_up, "--max-examples", 1_000)
             examples = QUICK_RECORDS if options.quick else EXAMPLES[model]
             both = np.array(measure(folder, model, examples))
-            figures[f"compare_vs_single_{model}"] = float(both[0, 0] / both[1, 0])
+            metrics[f"compare_vs_single_{model}"] = float(both[0, 0] / both[1, 0])
             totals += both
     found = (totals[0] / totals[1]).tolist()
-    figures["compare_vs_single"], figures["compare_vs_single_processor"] = found
-    finish(Options(options.quick, options.json), figures)
+    metrics["compare_vs_single"], metrics["compare_vs_single_processor"] = found
+    finish(Options(options.quick, options.json), metrics)
 
 
 if __name__ == "__main__":

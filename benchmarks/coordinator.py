@@ -34,28 +34,28 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
-from benchmarks.harness import Options, finish, say
+from benchmarks.harness import Options, finish, notify
 from benchmarks.simulated_members import Crowd, MeasuredCoordinator, run_workers
 from tests.home import use_temporary_home
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.actors import make_coordinator
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.names import NAMESPACE
-from trilith.cluster.fleet.ray.placement import coordinator_room, reserve
+from trilith.cluster.fleet.ray.placement import coordinator_placement, reserve
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.status_page.history import EVERY_S
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.access import DataAccess
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import ModelDescription
+from trilith.ps.store.maintenance import MaintenancePolicy, StoreUsage
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
 from trilith.ps.store.names import base_name, block_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import KeepSection
-from trilith.ps.store.upkeep import StoreUsage, UpkeepPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -87,7 +87,7 @@ def write_job(folder: Path, workers: int, shards: int) -> JobText:
         record = f'{{"ts": 1700000000, "user": "u{number}", "item": ["a", "b"], "click": [0, 1]{fields}}}\n'
         (folder / f"log-{number:04}.jsonl").write_text(record)
     (folder / "job.yaml").write_text(JOB)
-    spread = Spread(shards=shards, workers=workers, standbys=0, replicas=2)
+    spread = ProcessCounts(shards=shards, workers=workers, standbys=0, replicas=2)
     return JobText.read(folder / "job.yaml", spread=spread)
 
 
@@ -124,13 +124,13 @@ def wait_until_running(handle: Any, workers: int) -> str:
     """Wait until the job runs and so many workers train, and return the URL of the status page."""
     until_s, step = time.monotonic() + _START_S, ""
     while time.monotonic() < until_s:
-        glance = ray.get(handle.look.remote(None, 0, "benchmark"))
-        if glance.failure is not None:
-            raise glance.failure
-        if step != (step := glance.step or "waiting for the workers"):
-            say(step)
-        if glance.step is None and ray.get(handle.usage.remote())["workers"] == workers:
-            return str(glance.page)
+        poll = ray.get(handle.look.remote(None, 0, "benchmark"))
+        if poll.failure is not None:
+            raise poll.failure
+        if step != (step := poll.step or "waiting for the workers"):
+            notify(step)
+        if poll.step is None and ray.get(handle.usage.remote())["workers"] == workers:
+            return str(poll.page)
         time.sleep(1.0)
     raise TimeoutError(f"the job did not start within {_START_S:g} s")
 
@@ -142,7 +142,7 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
     given = (crowd, job, DataAccess.draw(clock, encrypt=False), ResumeSpec(), None, 0)
-    reserve([coordinator_room(job.name, plan.cluster)], _START_S, say)
+    reserve([coordinator_placement(job.name, plan.cluster)], _START_S, notify)
     handle: Any = make_coordinator(
         job.name, MeasuredCoordinator, given, plan.cluster.resources.coordinator
     )
@@ -156,15 +156,15 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
         wait_until_running(handle, 0)
         start(run_workers, plan, began_s, stop)
         url = wait_until_running(handle, workers)
-        run = ClusterRun(job, handle, 0, attached=True, say=say, step=say, clock=clock)
+        run = ClusterRun(job, handle, 0, attached=True, notify=notify, step=notify, clock=clock)
         start(run.follow, stop, lambda _: None)
         start(read_page, url, stop)
-        say(f"measuring for {seconds:g} s")
+        notify(f"measuring for {seconds:g} s")
         time.sleep(_SETTLE_S)
         before = ray.get(handle.usage.remote())
         time.sleep(seconds)
         after = ray.get(handle.usage.remote())
-        say(
+        notify(
             f"{after['cpu_s'] - before['cpu_s']:.1f} s of CPU in {after['at_s'] - before['at_s']:.1f} s"
         )
     finally:
@@ -192,7 +192,7 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
 def pruning_s(folder: Path, shards: int, kept: int) -> float:
     """Return the CPU seconds of one pruning of a store that keeps so many checkpoints. Its files are empty."""
     location, description = open_location(str(folder)), ModelDescription(1, {}, {})
-    policy = UpkeepPolicy(KeepSection(checkpoints=kept))
+    policy = MaintenancePolicy(KeepSection(checkpoints=kept))
     cursors = [Cursor(epoch, 1) for epoch in range(1, kept + policy.prune_checkpoints + 1)]
     for count, at in enumerate(cursors, start=1):
         first = count - 1 - (count - 1) % policy.compact_after.blocks
@@ -209,10 +209,10 @@ def pruning_s(folder: Path, shards: int, kept: int) -> float:
             if len(blocks) == 1:
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(data)
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     catalog.positions()  # A running coordinator has read the manifests before.
     began_s = time.process_time()
-    # As ps.store.upkeep does.
+    # As ps.store.maintenance does.
     prune(catalog, policy.keep, now_us=0, chains=chains)
     StoreUsage().count(location)
     catalog.positions()
@@ -235,15 +235,15 @@ def main() -> None:
     sys.setswitchinterval(0.05)  # This process has a thread for each worker.
     size = (8, 2, 5.0) if given.quick else (given.workers, given.shards, given.seconds)
     with tempfile.TemporaryDirectory(prefix="bench-coordinator-") as folder, one_node():
-        figures = measure(Path(folder), *size)
-    say("pruning a full store")
-    policy = UpkeepPolicy()
+        metrics = measure(Path(folder), *size)
+    notify("pruning a full store")
+    policy = MaintenancePolicy()
     with tempfile.TemporaryDirectory(prefix="bench-coordinator-") as folder:
         spent_s = pruning_s(Path(folder), size[1], policy.keep.checkpoints or 0)
-    pruning = spent_s * figures["checkpoints_per_s"] / policy.prune_checkpoints
-    figures["full_store_pruning_cores"] = pruning
-    figures["coordinator_cores_with_full_store"] = figures["coordinator_cores"] + pruning
-    finish(Options(given.quick, given.json), figures)
+    pruning = spent_s * metrics["checkpoints_per_s"] / policy.prune_checkpoints
+    metrics["full_store_pruning_cores"] = pruning
+    metrics["coordinator_cores_with_full_store"] = metrics["coordinator_cores"] + pruning
+    finish(Options(given.quick, given.json), metrics)
 
 
 if __name__ == "__main__":

@@ -28,10 +28,11 @@ import pyarrow.parquet as pq
 import yaml
 
 from benchmarks.click_sets import LABEL, STREAMS, TIME
-from benchmarks.harness import Options, check_installed, finish, say
+from benchmarks.harness import Options, check_installed, finish, notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ def run_ours(job: Path) -> tuple[float, float]:
 
 
 def measure(
-    stream: Stream, models: list[str], folder: Path, figures: Figures, *, counted: bool
+    stream: Stream, models: list[str], folder: Path, metrics: Figures, *, counted: bool
 ) -> None:
     """All models on one stream. counted: also with statistics."""
     text, data = folder / f"{stream.name}.vw", folder / f"{stream.name}.parquet"
@@ -119,17 +120,17 @@ def measure(
     pq.write_table(stream.table, data)
     losses = {name: run_vw(text, arguments) for name, arguments in VW_LEARNERS.items()}
     best = min(losses.values())
-    figures[f"vw_{stream.name}"] = best
-    say(f"{stream.name}: {stream.table.num_rows:,} examples, vw {best:.5f}")
+    metrics[f"vw_{stream.name}"] = best
+    notify(f"{stream.name}: {stream.table.num_rows:,} examples, vw {best:.5f}")
     for model in models:
         loss, calibration = run_ours(write_job(stream, model, data))
-        figures[f"{model}_{stream.name}"] = loss / best
-        figures[f"{model}_{stream.name}_calibration"] = calibration
-        say(f"  {model:10} {loss:.5f}  {loss / best:.4f} of vw  calibration {calibration:.3f}")
+        metrics[f"{model}_{stream.name}"] = loss / best
+        metrics[f"{model}_{stream.name}_calibration"] = calibration
+        notify(f"  {model:10} {loss:.5f}  {loss / best:.4f} of vw  calibration {calibration:.3f}")
         if counted:
             ratio = run_ours(write_job(stream, model, data, "auto"))[0] / loss
-            figures[f"{model}_{stream.name}_counted"] = ratio
-            say(f"  {'':10} {ratio:.4f} of that with statistics")
+            metrics[f"{model}_{stream.name}_counted"] = ratio
+            notify(f"  {'':10} {ratio:.4f} of that with statistics")
 
 
 def main() -> None:
@@ -148,13 +149,13 @@ def main() -> None:
     )
     arguments = parser.parse_args()
     check_installed(("vowpalwabbit",))
-    figures: Figures = {}
+    metrics: Figures = {}
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         for name in arguments.streams.split(","):
             try:
                 stream = STREAMS[name]()
             except (OSError, ValueError) as error:
-                say(f"{name} is skipped: {error}")
+                notify(f"{name} is skipped: {error}")
                 continue
             if arguments.quick:
                 stream = type(stream)(
@@ -168,10 +169,10 @@ def main() -> None:
                 stream,
                 arguments.models.split(","),
                 Path(folder),
-                figures,
+                metrics,
                 counted=arguments.statistics,
             )
-    finish(Options(quick=arguments.quick, json=arguments.json), figures)
+    finish(Options(quick=arguments.quick, json=arguments.json), metrics)
 
 
 if __name__ == "__main__":

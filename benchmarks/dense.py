@@ -125,10 +125,10 @@ def measure(shards: int, batches: int) -> Figures:
 def main() -> None:
     """Measure each number of shards in turn."""
     options = parse_options(__doc__.splitlines()[0])
-    figures: Figures = {}
+    metrics: Figures = {}
     for shards in (1, 2) if options.quick else (1, 2, 4, 8):
-        figures |= measure(shards, 3 if options.quick else 11)
-    finish(options, figures)
+        metrics |= measure(shards, 3 if options.quick else 11)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, get_args
 
 import numpy as np
 
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from benchmarks.quality import plan_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
@@ -61,47 +61,47 @@ def served_as(plan: Plan, encoding: ServedAs) -> Plan:
     return replace(plan, shards=shards, fit_model=None)
 
 
-def run(model: str, learned: int, figures: Figures) -> None:
+def run(model: str, learned: int, metrics: Figures) -> None:
     """Train once, then predict with every encoding."""
     clock = SystemClock()
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         plan = replace(plan_of(model, learned), store=StoreSection(folder))
         with LocalRun(plan, clock=clock, serve=False) as trained:
             trained.run()
-        plan = load_stored_model(plan, None, clock, say).plan
+        plan = load_stored_model(plan, None, clock, notify).plan
         batches = list(later(plan, learned))
         labels = np.concatenate([batch.labels for batch in batches if batch.labels is not None])
         for encoding in get_args(ServedAs):
             there = served_as(plan, encoding)
-            predictor = load_stored_model(there, None, clock, say).predictor(clock)
+            predictor = load_stored_model(there, None, clock, notify).predictor(clock)
             found = np.concatenate([predictor.predict_batch(one).probabilities for one in batches])
             likely = np.clip(np.where(labels == 1, found, 1 - found).astype(np.float64), 1e-15, 1)
             table = ServingTable(there.shards[0].tables[0], 0)
             name = f"{model}_{encoding.replace('.', '_')}"
-            figures[f"{name}_weight_bytes"] = 4 * table.encoding.words(table.spec.width)
-            figures[f"{name}_row_bytes"] = 4 * table.form.stride + _ENTRY_BYTES
-            figures[f"{name}_auc"] = exact_auc(found, labels == 1) or float("nan")
-            figures[f"{name}_log_loss"] = float(-np.log(likely).mean())
-            say(
-                f"{model:7} {encoding:8} {figures[f'{name}_weight_bytes']:4.0f} bytes of weights, "
-                f"{figures[f'{name}_row_bytes']:4.0f} per row   AUC {figures[f'{name}_auc']:.5f}   "
-                f"log loss {figures[f'{name}_log_loss']:.5f}"
+            metrics[f"{name}_weight_bytes"] = 4 * table.encoding.words(table.spec.width)
+            metrics[f"{name}_row_bytes"] = 4 * table.form.stride + _ENTRY_BYTES
+            metrics[f"{name}_auc"] = exact_auc(found, labels == 1) or float("nan")
+            metrics[f"{name}_log_loss"] = float(-np.log(likely).mean())
+            notify(
+                f"{model:7} {encoding:8} {metrics[f'{name}_weight_bytes']:4.0f} bytes of weights, "
+                f"{metrics[f'{name}_row_bytes']:4.0f} per row   AUC {metrics[f'{name}_auc']:.5f}   "
+                f"log loss {metrics[f'{name}_log_loss']:.5f}"
             )
     for encoding in get_args(ServedAs)[1:]:
         name = f"{model}_{encoding.replace('.', '_')}"
-        figures[f"{name}_auc_loss"] = figures[f"{model}_float32_auc"] - figures[f"{name}_auc"]
-        figures[f"{name}_bytes_ratio"] = (
-            figures[f"{name}_weight_bytes"] / figures[f"{model}_float32_weight_bytes"]
+        metrics[f"{name}_auc_loss"] = metrics[f"{model}_float32_auc"] - metrics[f"{name}_auc"]
+        metrics[f"{name}_bytes_ratio"] = (
+            metrics[f"{name}_weight_bytes"] / metrics[f"{model}_float32_weight_bytes"]
         )
 
 
 def main() -> None:
     """Run it."""
     options = parse_options(str(__doc__).splitlines()[0])
-    figures: Figures = {}
+    metrics: Figures = {}
     for model in MODELS:
-        run(model, LEARNED // 10 if options.quick else LEARNED, figures)
-    finish(options, figures)
+        run(model, LEARNED // 10 if options.quick else LEARNED, metrics)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

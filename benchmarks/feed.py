@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from benchmarks.harness import finish, median, parse_options, say
+from benchmarks.harness import finish, median, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encode_block
@@ -90,7 +90,7 @@ def _measure(optimizer: Optimizer, rows: int, turns: int) -> Figures:
     """Measure whole blocks and selections in turns."""
     spec = ShardSpec("bench", (TableSpec("default", WIDTH, optimizer),))
     data = _NewestBlock(_block(spec, rows))
-    figures: Figures = {}
+    metrics: Figures = {}
     with (
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as readers,
         ShardDataServer(cast("ShardData", data), token=_TOKEN) as server,
@@ -110,25 +110,25 @@ def _measure(optimizer: Optimizer, rows: int, turns: int) -> Figures:
             )
             case = f"{optimizer.name}_{replicas}x{parts}"
             for name, (n_bytes, replica_s, shard_s) in (("whole", whole), ("selected", selected)):
-                say(
+                notify(
                     f"{case:14} {name:9} per row: {n_bytes:6.1f} bytes and {replica_s * 1e9:4.0f} ns for each "
                     f"replica, {shard_s * 1e9:5.0f} ns for the shard"
                 )
-            figures[f"{case}_whole_bytes_per_row"] = whole[0]
-            figures[f"{case}_bytes_per_row"] = selected[0]
-            figures[f"{case}_replica_cpu_vs_whole"] = selected[1] / whole[1]
-            figures[f"{case}_shard_cpu_vs_whole"] = selected[2] / whole[2]
-    return figures
+            metrics[f"{case}_whole_bytes_per_row"] = whole[0]
+            metrics[f"{case}_bytes_per_row"] = selected[0]
+            metrics[f"{case}_replica_cpu_vs_whole"] = selected[1] / whole[1]
+            metrics[f"{case}_shard_cpu_vs_whole"] = selected[2] / whole[2]
+    return metrics
 
 
 def main() -> None:
     """Measure with each optimizer."""
     options = parse_options(__doc__)
     rows, turns = (20_000, 2) if options.quick else (200_000, 7)
-    figures: Figures = {}
+    metrics: Figures = {}
     for optimizer in OPTIMIZERS:
-        figures |= _measure(optimizer, rows, turns)
-    finish(options, figures)
+        metrics |= _measure(optimizer, rows, turns)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

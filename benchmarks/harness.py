@@ -54,20 +54,20 @@ def check_installed(modules: Sequence[str]) -> None:
         )
 
 
-def say(text: str = "") -> None:
+def notify(text: str = "") -> None:
     """A line for the reader, at once."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
-def finish(options: Options, figures: Figures) -> None:
+def finish(options: Options, metrics: Figures) -> None:
     """Print the figures by name, and write them where asked to."""
-    say()
-    for name, value in figures.items():
-        say(f"{name:32} {value:,.4g}" if abs(value) < 1e6 else f"{name:32} {value:,.0f}")
+    notify()
+    for name, value in metrics.items():
+        notify(f"{name:32} {value:,.4g}" if abs(value) < 1e6 else f"{name:32} {value:,.0f}")
     if options.json is not None:
         options.json.parent.mkdir(parents=True, exist_ok=True)
-        options.json.write_text(json.dumps(figures, indent=2) + "\n")
+        options.json.write_text(json.dumps(metrics, indent=2) + "\n")
 
 
 def seconds(call: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> float:

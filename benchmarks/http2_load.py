@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
 _END_STREAM, _ACK, _END_HEADERS = 1, 1, 4
 _FRAME_BYTES = 16_384
-_REFUSED_STREAM, _CANCEL = 7, 8
-_REFUSED_BY_HTTP2 = "refused by HTTP/2"
+_REJECTED_STREAM, _CANCEL = 7, 8
+_REJECTED_BY_HTTP2 = "refused by HTTP/2"
 _INITIAL_WINDOW = 65_535
 _LARGEST_WINDOW = (1 << 31) - 1
 _RECEIVED_BYTES = 1 << 20
@@ -35,7 +35,7 @@ class Outcome:
 
     within: int = 0
     ends: Counter[str] = field(default_factory=Counter)
-    refused_s: list[float] = field(default_factory=list)
+    rejected_s: list[float] = field(default_factory=list)
 
 
 class _Call(NamedTuple):
@@ -79,9 +79,9 @@ class Connection:
         self._out += _frame(_WINDOW, 0, 0, struct.pack("!I", _LARGEST_WINDOW - _INITIAL_WINDOW))
         self._in = b""
         # By stream, the oldest first.
-        self._under_way: dict[int, _Call] = {}
+        self._in_flight: dict[int, _Call] = {}
         self._again: deque[_Call] = deque()
-        self._answered: set[int] = set()
+        self._responded: set[int] = set()
 
     def close(self) -> None:
         """End it."""
@@ -92,12 +92,12 @@ class Connection:
         outcome = Outcome()
         began_s = time.perf_counter()
         while (now_s := time.perf_counter()) < began_s + seconds:
-            while len(self._under_way) < callers and self._send(_Call(now_s, now_s)):
+            while len(self._in_flight) < callers and self._send(_Call(now_s, now_s)):
                 pass
             self._exchange(self._longest_wait_s, outcome)
-        answered = outcome.within / (time.perf_counter() - began_s)
+        responded = outcome.within / (time.perf_counter() - began_s)
         self._finish(outcome)
-        return answered
+        return responded
 
     def open_loop(self, due_s: Iterator[float], seconds: float) -> tuple[Outcome, float]:
         """What became of calls that are due at these times, and how many were sent a second."""
@@ -122,7 +122,7 @@ class Connection:
 
     def _finish(self, outcome: Outcome) -> None:
         until_s = time.perf_counter() + self._deadline_s + _OVERTIME_S
-        while self._under_way and time.perf_counter() < until_s:
+        while self._in_flight and time.perf_counter() < until_s:
             self._exchange(0.001, outcome)
 
     def _send(self, call: _Call) -> bool:
@@ -140,7 +140,7 @@ class Connection:
             part = message[begin : begin + _FRAME_BYTES]
             is_last = begin + _FRAME_BYTES >= size
             self._out += _frame(_DATA, _END_STREAM if is_last else 0, stream, part)
-        self._under_way[stream] = call
+        self._in_flight[stream] = call
         return True
 
     def _exchange(self, wait_s: float, outcome: Outcome) -> None:
@@ -155,8 +155,8 @@ class Connection:
                 raise ConnectionError("the server has closed the connection")
             self._read(self._in + received, outcome)
         now_s = time.perf_counter()
-        while self._under_way:
-            stream, call = next(iter(self._under_way.items()))
+        while self._in_flight:
+            stream, call = next(iter(self._in_flight.items()))
             if now_s - call.sent_s < self._deadline_s:
                 break
             self._out += _frame(_RESET, 0, stream, struct.pack("!I", _CANCEL))
@@ -170,14 +170,14 @@ class Connection:
             if end > len(data):
                 break
             if kind == _DATA:
-                self._answered.add(stream)
+                self._responded.add(stream)
             elif kind == _HEADERS and flags & _END_STREAM:
                 # A refusal has no message, and a status that need not be read to know.
-                self._end(stream, "answered" if stream in self._answered else "refused", outcome)
+                self._end(stream, "answered" if stream in self._responded else "refused", outcome)
             elif kind == _RESET:
                 code = int.from_bytes(data[at + 9 : end])
                 self._end(
-                    stream, _REFUSED_BY_HTTP2 if code == _REFUSED_STREAM else "reset", outcome
+                    stream, _REJECTED_BY_HTTP2 if code == _REJECTED_STREAM else "reset", outcome
                 )
             elif kind == _WINDOW and not stream:
                 self._window += int.from_bytes(data[at + 9 : end])
@@ -189,19 +189,19 @@ class Connection:
         self._in = data[at:]
 
     def _end(self, stream: int, how: str, outcome: Outcome) -> None:
-        self._answered.discard(stream)
-        call = self._under_way.pop(stream, None)
+        self._responded.discard(stream)
+        call = self._in_flight.pop(stream, None)
         if call is None:
             return  # it was given up, and the answer was on its way
-        if self._sends_again and how == _REFUSED_BY_HTTP2 and not call.is_second:
+        if self._sends_again and how == _REJECTED_BY_HTTP2 and not call.is_second:
             self._again.append(call._replace(is_second=True))
             return
         now_s = time.perf_counter()
         outcome.ends[how] += 1
         if how == "answered":
             outcome.within += now_s - call.due_s <= self._deadline_s
-        elif how in ("refused", _REFUSED_BY_HTTP2):
-            outcome.refused_s.append(now_s - call.sent_s)
+        elif how in ("refused", _REJECTED_BY_HTTP2):
+            outcome.rejected_s.append(now_s - call.sent_s)
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:

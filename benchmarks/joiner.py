@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import median, rss_bytes, say, seconds
+from benchmarks.harness import median, notify, rss_bytes, seconds
 from trilith.base.clock import SystemClock
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
@@ -160,14 +160,14 @@ def _resident() -> int:
     return rss_bytes()
 
 
-def joining(*, quick: bool, figures: Figures) -> None:
+def joining(*, quick: bool, metrics: Figures) -> None:
     """What the joiner does a second, in memory and with all columns on disk; and what waiting takes."""
     rounds, chunks = (1, 20) if quick else (3, 150)
     _in_memory(1)
     spilled(10)
-    say("a million pending impressions")
-    figures["joiner_pending_million_mb"] = _pending_bytes(20 if quick else 123) / 1e6
-    say("joining in memory")
-    figures["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])
-    say("joining with a store, all columns on disk")
-    figures["joiner_spilled_events_per_s"] = median([spilled(chunks) for _ in range(rounds)])
+    notify("a million pending impressions")
+    metrics["joiner_pending_million_mb"] = _pending_bytes(20 if quick else 123) / 1e6
+    notify("joining in memory")
+    metrics["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])
+    notify("joining with a store, all columns on disk")
+    metrics["joiner_spilled_events_per_s"] = median([spilled(chunks) for _ in range(rounds)])

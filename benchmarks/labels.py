@@ -26,11 +26,12 @@ import pyarrow.parquet as pq
 import yaml
 
 from benchmarks.click_sets import DATA
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.movielens import open_movielens
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.worker.metrics.number_sums import NumberSums
 
@@ -142,7 +143,7 @@ def run_job(stream: Numbers, folder: Path, model: dict[str, Any], **label: Any) 
 def main() -> None:
     """Run it."""
     options = parse_options(str(__doc__).splitlines()[0], needs=("vowpalwabbit",))
-    figures: Figures = {}
+    metrics: Figures = {}
     rated = ratings()
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as name:
         folder = Path(name)
@@ -150,11 +151,11 @@ def main() -> None:
             table = whole.table.slice(0, QUICK_RECORDS if options.quick else RECORDS)
             stream = Numbers(whole.name, whole.loss, table)
             other = run_vw(stream, folder)
-            say(f"{stream.name}: {table.num_rows:,} examples, vw {other:.4f}")
+            notify(f"{stream.name}: {table.num_rows:,} examples, vw {other:.4f}")
             for kind in ("logistic", "fm", "deepfm"):
                 own = error_of(stream, run_job(stream, folder, {"kind": kind}))
-                figures[f"{kind}_{stream.name}"] = own / other
-                say(f"  {kind:10} {own:.4f}  {own / other:.4f} of vw")
+                metrics[f"{kind}_{stream.name}"] = own / other
+                notify(f"  {kind:10} {own:.4f}  {own / other:.4f} of vw")
             if stream.name == "rating":
                 both = [LIKE, {"name": "stars", "column": "label", "loss": "squared"}]
                 deep: dict[str, Any] = {"kind": "deepfm"}
@@ -162,8 +163,8 @@ def main() -> None:
                 alone = run_job(stream, folder, deep, label=one).log_loss or 0.0
                 for figure, model in (("heads", deep), ("experts", {**deep, "experts": 3})):
                     found = run_job(stream, folder, model, labels=both).log_loss or 0.0
-                    figures[f"{figure}_vs_alone"] = found / alone
-    finish(options, figures)
+                    metrics[f"{figure}_vs_alone"] = found / alone
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

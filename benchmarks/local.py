@@ -34,7 +34,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.harness import Options, finish, median, say
+from benchmarks.harness import Options, finish, median, notify
 from benchmarks.other_tree import TIMEOUT_S, ChildError, Tree, TreeError, this_tree, tree_of
 
 if TYPE_CHECKING:
@@ -198,8 +198,8 @@ def whole_numbers(columns: pa.RecordBatch) -> pa.RecordBatch:
 def train(tree: Tree, folder: Path, text: str, positions: int) -> Run:
     """`trilith train` over so many positions. Raises ChildError."""
     job = tree.write_job(folder / "job.yaml", text)
-    finished, figures = tree.train(job, "--max-examples", str(positions))
-    learned = figures["examples"] / figures["elapsed_s"]
+    finished, metrics = tree.train(job, "--max-examples", str(positions))
+    learned = metrics["examples"] / metrics["elapsed_s"]
     return Run(learned, finished.wall_s, finished.peak_bytes)
 
 
@@ -249,7 +249,7 @@ def in_turn(
     for _ in range(pairs):
         found.append((one(), other()))
         a, b = found[-1]
-        say(
+        notify(
             f"{name}: {a.examples_per_s:,.0f} to {b.examples_per_s:,.0f} examples/s, "
             f"{a.wall_s:.2f} to {b.wall_s:.2f} s, {a.peak_bytes / 1e6:,.0f} to {b.peak_bytes / 1e6:,.0f} MB"
         )
@@ -265,35 +265,35 @@ def measure(this: Tree, before: Tree, folder: Path, records: int, pairs: int) ->
     """All of it."""
     log = folder / "log"
     log.mkdir()
-    say(f"writing {records:,} examples of 39 fields")
+    notify(f"writing {records:,} examples of 39 fields")
     write = f"from pathlib import Path; from benchmarks.local import write_log; write_log(Path({str(log)!r}), {records})"
     this.run(["-c", write])
     for tree in (this, before):
-        say(f"compiling the kernels of {tree.name}")
+        notify(f"compiling the kernels of {tree.name}")
         train(tree, folder, TINY, 1_000)
         for load in loads(records):
             warm = load.text(log)
             if load.served:
                 warm += SERVED.format(store=folder / f"warm-{tree.name}", port=0)
             train(tree, folder, warm, FIRST_POSITIONS)
-    figures: Figures = {"pairs": pairs}
+    metrics: Figures = {"pairs": pairs}
     for load in loads(records):
         run = serve if load.served else train
         both = [
             partial(run, tree, folder, load.text(log), load.positions) for tree in (this, before)
         ]
         found = in_turn(load.name, pairs, *both)
-        figures[f"local_vs_before_{load.name}"] = ratio(found, lambda run: run.examples_per_s)
-        figures[f"{load.name}_examples_per_s"] = median([run.examples_per_s for run, _ in found])
-        figures[f"whole_vs_before_{load.name}"] = ratio(found, lambda run: 1 / run.wall_s)
+        metrics[f"local_vs_before_{load.name}"] = ratio(found, lambda run: run.examples_per_s)
+        metrics[f"{load.name}_examples_per_s"] = median([run.examples_per_s for run, _ in found])
+        metrics[f"whole_vs_before_{load.name}"] = ratio(found, lambda run: 1 / run.wall_s)
         if load.model == DEEPFM:
             memory = ratio(found, lambda run: run.peak_bytes)
-            figures[f"peak_memory_vs_before_{load.name}"] = memory
+            metrics[f"peak_memory_vs_before_{load.name}"] = memory
     both = [partial(train, tree, folder, TINY, 1_000) for tree in (this, before)]
     # Short, so more of them.
-    figures["start_vs_before"] = ratio(in_turn("start", 2 * pairs, *both), lambda run: run.wall_s)
-    figures |= two_workers(this, folder, records, pairs)
-    return figures | {"statistics_vs_none": statistics_vs_none(this, folder, records, pairs)}
+    metrics["start_vs_before"] = ratio(in_turn("start", 2 * pairs, *both), lambda run: run.wall_s)
+    metrics |= two_workers(this, folder, records, pairs)
+    return metrics | {"statistics_vs_none": statistics_vs_none(this, folder, records, pairs)}
 
 
 def statistics_vs_none(this: Tree, folder: Path, records: int, pairs: int) -> float:
@@ -307,19 +307,19 @@ def statistics_vs_none(this: Tree, folder: Path, records: int, pairs: int) -> fl
 
 def two_workers(this: Tree, folder: Path, records: int, pairs: int) -> Figures:
     """Two workers in one process to one, where job files can say so."""
-    figures: Figures = {}
+    metrics: Figures = {}
     for load in loads_of_workers(records):
         name = f"two_workers_vs_one_{load.name}"
         if not this.knows("train", "workers"):
-            say(f"{name}: not available, job files have no train.workers")
+            notify(f"{name}: not available, job files have no train.workers")
             continue
         both = [
             partial(train, this, folder, load.text(folder / "log", workers=n), load.positions)
             for n in (2, 1)
         ]
         in_turn(f"{load.name}, warm-up", 1, *both)
-        figures[name] = ratio(in_turn(name, pairs, *both), lambda run: run.examples_per_s)
-    return figures
+        metrics[name] = ratio(in_turn(name, pairs, *both), lambda run: run.examples_per_s)
+    return metrics
 
 
 def parse_options() -> argparse.Namespace:
@@ -357,10 +357,10 @@ def main() -> None:
             tree_of(given.against, given.checkout) as before,
             tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder,
         ):
-            figures = measure(this_tree(), before, Path(folder), records, pairs)
+            metrics = measure(this_tree(), before, Path(folder), records, pairs)
     except (TreeError, ChildError) as error:
         sys.exit(str(error))
-    finish(Options(quick=given.quick, json=given.json), figures)
+    finish(Options(quick=given.quick, json=given.json), metrics)
 
 
 if __name__ == "__main__":

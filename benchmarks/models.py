@@ -25,7 +25,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from benchmarks.served_job import admin_address, serving
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.offline.store import OfflineStore
@@ -90,7 +90,7 @@ def split_error(client: PredictClient, requests: int) -> float:
         client.predict({"user": n}, [{"item": n, "page": 1}], request_id=str(n)).model
         for n in range(requests)
     )
-    say(f"answers: {dict(answers)}")
+    notify(f"answers: {dict(answers)}")
     return max(abs(answers[name] / requests - share) for name, share in _SHARES.items())
 
 

@@ -193,7 +193,7 @@ class Tree:
         """Run `trilith train`; the figures are what it writes with --json. Raises ChildError."""
         out = job.with_suffix(".figures.json")
         finished = self.run(self.train_arguments(job, out, *options))
-        return finished, read_figures(out)
+        return finished, read_metrics(out)
 
     def train_arguments(self, job: Path, out: Path, *options: str) -> list[str]:
         """What runs `trilith train` with --json."""
@@ -251,7 +251,7 @@ def data_folder() -> Path:
     return Path(os.environ.get(DATA_VARIABLE, ROOT.parent / "shared" / "data")).resolve()
 
 
-def read_figures(file: Path) -> dict[str, Any]:
+def read_metrics(file: Path) -> dict[str, Any]:
     """What `trilith train --json` has written."""
     found: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     return found

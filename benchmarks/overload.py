@@ -20,7 +20,7 @@ from contextlib import closing
 
 import numpy as np
 
-from benchmarks.harness import finish, median, parse_options, say
+from benchmarks.harness import finish, median, notify, parse_options
 from benchmarks.http2_load import Connection
 from benchmarks.predict import METHOD, Server, closed_loop, make_requests
 
@@ -47,7 +47,7 @@ def main() -> None:
     server, has_own_core = _server_on_a_core_of_its_own()
     served: list[float] = []
     sent: list[float] = []
-    refusals: list[float] = []
+    rejections: list[float] = []
     goodput: dict[str, list[float]] = {}
     rng = np.random.default_rng(5)
 
@@ -75,12 +75,12 @@ def main() -> None:
                     outcome, rate = connection.open_loop(iter(due.tolist()), turn_s)
                 name = f"overload_{load}x{'_sent_twice' if is_twice else ''}_goodput"
                 goodput.setdefault(name, []).append(outcome.within / turn_s / served[-1])
-                say(
+                notify(
                     f"{name}: {load} x {served[-1]:,.0f}/s, sent {rate:,.0f}/s, {dict(outcome.ends)}"
                 )
                 if load == 4 and not is_twice:
                     sent.append(rate / per_s)
-                    refusals += outcome.refused_s
+                    rejections += outcome.rejected_s
     finally:
         server.close()
     finish(
@@ -89,7 +89,7 @@ def main() -> None:
             "served_per_s": median(served),
             **{name: median(found) for name, found in goodput.items()},
             "overload_4x_sent": median(sent),
-            "refusal_p50_ms": median(refusals) * 1e3 if refusals else 0.0,
+            "refusal_p50_ms": median(rejections) * 1e3 if rejections else 0.0,
         },
     )
 

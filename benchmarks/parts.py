@@ -18,11 +18,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.harness import finish, median, parse_options, say
+from benchmarks.harness import finish, median, notify, parse_options
 from benchmarks.predict import CALLERS, Server, closed_loop, make_requests
 from benchmarks.predict_server import TABLE, features, first_block, model_of
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.tokens import OwnToken
+from trilith.base.rpc.tokens import ClientToken
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.table import TableSpec
@@ -68,23 +68,23 @@ def _replica(buckets: BucketRange) -> Replica:
 def hold(part: Part) -> None:
     """Hand out the rows of a part until the input ends."""
     with RowsServer(_replica(part.buckets), part, ServingConfig()) as server:
-        say(str(server.port))
+        notify(str(server.port))
         sys.stdin.read()
 
 
-def answer(ports: Sequence[str]) -> None:
+def respond(ports: Sequence[str]) -> None:
     """Hold part 1, and predict with the others' rows at these ports, until the input ends."""
     parts = 1 + len(ports)
     replica, clock = _replica(Part(1, parts).buckets), SystemClock()
     rule = OneVersion(replica.version())
     clients = [
-        PartClient(Part(number, parts), [f"127.0.0.1:{port}"], rule, token=OwnToken(None))
+        PartClient(Part(number, parts), [f"127.0.0.1:{port}"], rule, token=ClientToken(None))
         for number, port in enumerate(ports, start=2)
     ]
     others = OtherParts(replica, [None, *clients], rule)
     predictor = Predictor(features(), lambda: model_of(KIND), replica, clock, weights=others)
     with PredictServer(predictor, clock, ServingConfig(parallel_predictions=CALLERS)) as server:
-        say(str(server.port))
+        notify(str(server.port))
         sys.stdin.read()
     others.close()
 
@@ -104,7 +104,7 @@ def main() -> None:
         case ["hold", part]:
             return hold(Part.parse(part))
         case ["answer", *ports]:
-            return answer(ports)
+            return respond(ports)
     options = parse_options(__doc__ or "")
     turns, turn_s = (1, 0.5) if options.quick else (5, 2.0)
     requests, _ = make_requests()
@@ -138,16 +138,16 @@ def main() -> None:
                 cpu_ms.setdefault(name, []).append(1e3 * took_s / (per_s * turn_s))
                 p50s.setdefault(name, []).append(closed_loop(server, requests, 1, turn_s / 2)[1])
     for name, found in rates.items():
-        say(
+        notify(
             f"{name:8} {median(found):8,.0f} requests/s, p50 {median(p50s[name]) * 1e3:.3f} ms, "
             f"{median(cpu_ms[name]):.2f} ms of CPU time each"
         )
-    figures: Figures = {}
+    metrics: Figures = {}
     for name in list(servers)[1:]:
-        figures[f"{name}_p50_vs_whole"] = median(p50s[name]) / median(p50s["whole"])
-        figures[f"{name}_vs_whole"] = median(rates[name]) / median(rates["whole"])
-        figures[f"{name}_cpu_vs_whole"] = median(cpu_ms[name]) / median(cpu_ms["whole"])
-    finish(options, figures)
+        metrics[f"{name}_p50_vs_whole"] = median(p50s[name]) / median(p50s["whole"])
+        metrics[f"{name}_vs_whole"] = median(rates[name]) / median(rates["whole"])
+        metrics[f"{name}_cpu_vs_whole"] = median(cpu_ms[name]) / median(cpu_ms["whole"])
+    finish(options, metrics)
     return None
 
 

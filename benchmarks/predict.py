@@ -36,7 +36,7 @@ import grpc
 import numpy as np
 
 from benchmarks import usual_stack
-from benchmarks.harness import finish, median, medians, parse_options, say
+from benchmarks.harness import finish, median, medians, notify, parse_options
 from benchmarks.predict_ceiling import forward_vs_onnx
 from benchmarks.predict_server import CANDIDATES, CONTEXT, values_of
 from trilith.serving.requests import named_request, packed_request
@@ -98,12 +98,12 @@ class HttpCallers:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._connections[threading.get_ident()] = connection
         connection.sendall(request)
-        answer = b""
-        while not answer.endswith(b"}\n") and (part := connection.recv(1 << 16)):
-            answer += part
-        if not answer.startswith(b"HTTP/1.1 200"):
-            raise RuntimeError(f"unexpected response from the server: {answer[:300]!r}")
-        return answer
+        respond = b""
+        while not respond.endswith(b"}\n") and (part := connection.recv(1 << 16)):
+            respond += part
+        if not respond.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(f"unexpected response from the server: {respond[:300]!r}")
+        return respond
 
     def close(self) -> None:
         while self._connections:
@@ -122,8 +122,8 @@ def make_requests() -> tuple[list[bytes], list[bytes]]:
 def make_http_requests() -> list[bytes]:
     """The same once more."""
     head = b"POST /v1/predict HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
-    asked = ({"context": context, "candidates": each} for context, _, each in _features())
-    bodies = (json.dumps(one, separators=(",", ":")).encode() for one in asked)
+    requested = ({"context": context, "candidates": each} for context, _, each in _features())
+    bodies = (json.dumps(one, separators=(",", ":")).encode() for one in requested)
     return [head % (len(body), body) for body in bodies]
 
 
@@ -219,7 +219,7 @@ def against_usual_stack(
 ) -> Figures:
     """DeepFM here and there, in turn."""
     if lacking := usual_stack.missing():
-        say(f"predict_vs_usual_stack is skipped; install {', '.join(lacking)}")
+        notify(f"predict_vs_usual_stack is skipped; install {', '.join(lacking)}")
         return {}
     found = []
     with contextlib.closing(Server(module="benchmarks.usual_stack")) as usual:
@@ -249,7 +249,7 @@ def main() -> None:
     turns, turn_s = (1, 0.5) if options.quick else (5, 2.0)
     packed, named = make_requests()
     plain = make_http_requests()
-    say(
+    notify(
         f"requests of {len(packed[0]):,} bytes packed, {len(named[0]):,} by name, {len(plain[0]):,} over HTTP"
     )
     rates: dict[str, list[float]] = {}
@@ -276,17 +276,17 @@ def main() -> None:
                 servers["deepfm"].change_rows(per_s)
                 p99s[name].append(open_loop(servers["deepfm"], packed, half, 2 * turn_s))
     for kind, found in rates.items():
-        say(f"{kind:8} {median(found):8,.0f} requests/s")
+        notify(f"{kind:8} {median(found):8,.0f} requests/s")
     for kind, found in p50s.items():
-        say(f"{kind:8} p50 {median(found) * 1e3:.3f} ms with one caller")
+        notify(f"{kind:8} p50 {median(found) * 1e3:.3f} ms with one caller")
     for kind, found in p99s.items():
-        say(f"{kind:8} p99 {median(found) * 1e3:.3f} ms at {half:,.0f} requests/s")
+        notify(f"{kind:8} p99 {median(found) * 1e3:.3f} ms at {half:,.0f} requests/s")
 
     def against(other: str, kind: str) -> float:
         pairs = zip(rates[kind], rates[other], strict=True)
         return median([own / one for own, one in pairs])
 
-    figures: Figures = {
+    metrics: Figures = {
         "deepfm_vs_bare": against("bare", "deepfm"),
         "fm_vs_bare": against("bare", "fm"),
         "lr_vs_bare": against("bare", "lr"),
@@ -299,7 +299,7 @@ def main() -> None:
         "p99_rise_while_syncing": median(p99s["syncing"]) / median(p99s["quiet"]),
         "forward_vs_onnx": forward_vs_onnx(SIZE, turns),
     }
-    finish(options, figures | usual)
+    finish(options, metrics | usual)
 
 
 if __name__ == "__main__":

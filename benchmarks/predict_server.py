@@ -22,17 +22,17 @@ import grpc
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import say
+from benchmarks.harness import notify
 from trilith.base.clock import SystemClock
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.model.features.statistic import VIEW, Counted, Statistic
+from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import EVERY_ID, Statistics
 from trilith.model.fids import column_fids, slot_prefix
 from trilith.model.models import build_model
 from trilith.model.normalised import QUANTILES, normalised
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
 from trilith.ps.initializers import Initializer
-from trilith.ps.kernels.tallies import LAST, TICK_S
+from trilith.ps.kernels.counters import LAST, TICK_S
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
@@ -108,7 +108,7 @@ def features(kind: str = "deepfm") -> FeatureSpec:
 
 def _dozen() -> Statistics:
     """Of items: what an hour and a day say of views and clicks, when that was, and how it is to the page."""
-    item = Counted(("item_id",))
+    item = CounterKey(("item_id",))
     windows_s = (_HOUR_S, _DAY_S)
     rates = [Statistic(item, "rate", "click", window_s) for window_s in windows_s]
     inputs = (
@@ -275,15 +275,15 @@ def serve_model(kind: str) -> None:
     changes.start()
     predictor = Predictor(features(kind), lambda: model_of(kind), replica, clock)
     with PredictServer(predictor, clock, ServingConfig(http_port=0)) as server:
-        say(f"{server.port} {server.http_port}")
+        notify(f"{server.port} {server.http_port}")
         for line in sys.stdin:
             changes.set_rate(int(line))
 
 
-def serve_bytes(answer: bytes) -> None:
+def serve_bytes(respond: bytes) -> None:
     """Answer every call with these bytes."""
     handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(
-        lambda _request, _context: answer
+        lambda _request, _context: respond
     )
     server = grpc.server(ThreadPoolExecutor(_THREADS))
     server.add_generic_rpc_handlers(
@@ -291,7 +291,7 @@ def serve_bytes(answer: bytes) -> None:
     )
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    say(str(port))
+    notify(str(port))
     sys.stdin.read()
     server.stop(0)
 

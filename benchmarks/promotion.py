@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import numpy as np
 
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from benchmarks.served_job import admin_address, serving
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
@@ -101,10 +101,10 @@ def load(
             if number % 2 == 0:
                 return client.send(request, timeout_s=timeout_s)
             try:
-                answer: pb.PredictResponse = call(request, timeout=timeout_s)
+                respond: pb.PredictResponse = call(request, timeout=timeout_s)
             except grpc.RpcError as error:
                 raise PlainError(error) from error
-            return answer
+            return respond
 
         due_s = due_times(settings, np.random.default_rng(settings.seed))
         loop = OpenLoop(
@@ -166,7 +166,7 @@ def main() -> None:
                 for number, request in enumerate(requests):
                     request.request_id = str(number)
                 rate = SHARE * capacity(client, target, requests)
-                say(
+                notify(
                     f"{rate:.0f} requests per second, which is {SHARE:.0%} of the server's capacity"
                 )
                 settings = LoadSettings(rate, seconds, callers=CALLERS)
@@ -181,7 +181,7 @@ def main() -> None:
                 operator.join()
     failed = [status != OK for status in busy.statuses]
     for status, fault in busy.faults.items():
-        say(f"{status}: {fault}")
+        notify(f"{status}: {fault}")
     finish(
         options,
         {

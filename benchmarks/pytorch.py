@@ -23,13 +23,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, seconds
 from benchmarks.torch_deepfm import TorchDeepFm
 from benchmarks.train import CATEGORIES, DIM, HIDDEN, NUMBERS, write_log
 from trilith.base.clock import SystemClock
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
@@ -95,25 +96,25 @@ def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) ->
     """In turn, on one thread and on all."""
     job = partial(plan_of, arrow, records, batch_size)
     built_in_s, expected, _ = learned(job(BUILT_IN))
-    figures: Figures = {}
+    metrics: Figures = {}
     for name, threads in (("one_thread", 1), ("all_cores", None)):
         ratios = []
         for _ in range(rounds):
             plain_s = min(
                 TorchDeepFm(
-                    CATEGORIES, NUMBERS, DIM, HIDDEN, threads or processors(), bags=bags
+                    CATEGORIES, NUMBERS, DIM, HIDDEN, threads or available_cpus(), bags=bags
                 ).run(arrow, records, batch_size)[0]
                 for bags in (True, False)
             )
             own_s, curve, expired = learned(job({**MODULE, "threads": threads}))
             ratios.append(plain_s / own_s)
-            say(
+            notify(
                 f"batches of {batch_size:,}, {name}: module {records / own_s:,.0f}, plain {records / plain_s:,.0f}, built in "
                 f"{records / built_in_s:,.0f} examples/s; {expired:,} rows expired"
             )
-        figures[f"module_vs_plain_{batch_size}_{name}"] = median(ratios)
-    say(f"log loss by quarter: module {curve.round(4)}, built in {expected.round(4)}")
-    return figures | {f"log_loss_apart_{batch_size}": float(np.abs(curve - expected).max())}
+        metrics[f"module_vs_plain_{batch_size}_{name}"] = median(ratios)
+    notify(f"log loss by quarter: module {curve.round(4)}, built in {expected.round(4)}")
+    return metrics | {f"log_loss_apart_{batch_size}": float(np.abs(curve - expected).max())}
 
 
 def compare_answers(arrow: Path) -> Figures:
@@ -128,7 +129,7 @@ def compare_answers(arrow: Path) -> Figures:
     ):
         plan = plan_of(arrow, CANDIDATES, CANDIDATES, options)
         model, shard = plan.make_model(), Shard(plan.shards[0])
-        say(f"{name}: ready to serve after {seconds(prepare_to_serve, model):.1f} s")
+        notify(f"{name}: ready to serve after {seconds(prepare_to_serve, model):.1f} s")
         batch = replace(
             plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
         )
@@ -152,10 +153,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         arrow = Path(folder) / "log.arrow"
         write_log(arrow, records)
-        figures = compare_answers(arrow)
+        metrics = compare_answers(arrow)
         for batch_size in (256, 4_096):
-            figures |= compare_learning(arrow, records, batch_size, rounds)
-    finish(options, figures)
+            metrics |= compare_learning(arrow, records, batch_size, rounds)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -24,10 +24,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from benchmarks.harness import finish, parse_options, say
+from benchmarks.harness import finish, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.worker.metrics.auc import exact_auc
 
@@ -50,7 +51,7 @@ def plan_of(model: str, records: int | None) -> Plan:
     return replace(plan, train=replace(plan.train, max_examples=records))
 
 
-def run_ours(model: str, records: int | None, figures: Figures) -> None:
+def run_ours(model: str, records: int | None, metrics: Figures) -> None:
     """One pass of one job file."""
     plan = plan_of(model, records)
     warm_up(plan)
@@ -60,10 +61,10 @@ def run_ours(model: str, records: int | None, figures: Figures) -> None:
     rate = done.examples / (time.perf_counter() - begin)
     if done.auc is None or done.log_loss is None:
         raise RuntimeError(f"{plan.name} trained on no examples")
-    figures[f"{model}_log_loss"] = done.log_loss
-    figures[f"{model}_auc"] = done.auc
-    figures[f"{model}_examples_per_s"] = rate
-    say(
+    metrics[f"{model}_log_loss"] = done.log_loss
+    metrics[f"{model}_auc"] = done.auc
+    metrics[f"{model}_examples_per_s"] = rate
+    notify(
         f"{model:8} log loss {done.log_loss:.4f}  AUC {done.auc:.4f}  "
         f"{done.examples:,} examples at {rate:,.0f}/s"
     )
@@ -86,7 +87,7 @@ def write_vw(source: Source, text: Path, records: int | None) -> F32:
     return np.array(labels, dtype=np.float32)
 
 
-def run_vw(name: str, arguments: list[str], text: Path, labels: F32, figures: Figures) -> None:
+def run_vw(name: str, arguments: list[str], text: Path, labels: F32, metrics: Figures) -> None:
     """One pass of Vowpal Wabbit; its predictions are progressive too."""
     predictions = text.with_suffix(f".{name}")
     command = [
@@ -97,11 +98,11 @@ def run_vw(name: str, arguments: list[str], text: Path, labels: F32, figures: Fi
     found = LOSS.search(done.stderr + done.stdout)
     if found is None:
         raise RuntimeError(f"vowpalwabbit did not report a loss:\n{done.stderr}")
-    figures[f"vw_{name}_log_loss"] = float(found[1])
-    figures[f"vw_{name}_auc"] = exact_auc(np.loadtxt(predictions), labels == 1) or float("nan")
-    say(
-        f"vw {name:8} log loss {figures[f'vw_{name}_log_loss']:.4f}  "
-        f"AUC {figures[f'vw_{name}_auc']:.4f}"
+    metrics[f"vw_{name}_log_loss"] = float(found[1])
+    metrics[f"vw_{name}_auc"] = exact_auc(np.loadtxt(predictions), labels == 1) or float("nan")
+    notify(
+        f"vw {name:8} log loss {metrics[f'vw_{name}_log_loss']:.4f}  "
+        f"AUC {metrics[f'vw_{name}_auc']:.4f}"
     )
 
 
@@ -109,18 +110,18 @@ def main() -> None:
     """Run it."""
     options = parse_options(str(__doc__).splitlines()[0], needs=("vowpalwabbit",))
     records = QUICK_RECORDS if options.quick else None
-    figures: Figures = {}
+    metrics: Figures = {}
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         text = Path(folder) / "movielens.vw"
         labels = write_vw(plan_of("lr", None).source, text, records)
-        figures["examples"] = len(labels)
+        metrics["examples"] = len(labels)
         for name, arguments in VW_LEARNERS.items():
-            run_vw(name, arguments, text, labels, figures)
-    figures["vw_log_loss"] = min(figures[f"vw_{name}_log_loss"] for name in VW_LEARNERS)
+            run_vw(name, arguments, text, labels, metrics)
+    metrics["vw_log_loss"] = min(metrics[f"vw_{name}_log_loss"] for name in VW_LEARNERS)
     for model in MODELS:
-        run_ours(model, records, figures)
-    figures["fm_auc_above_lr"] = figures["fm_auc"] - figures["lr_auc"]
-    finish(options, figures)
+        run_ours(model, records, metrics)
+    metrics["fm_auc_above_lr"] = metrics["fm_auc"] - metrics["lr_auc"]
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

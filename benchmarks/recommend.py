@@ -27,21 +27,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard import Shard
 from trilith.ps.state.names import encoded_names
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.recommend.approximate import Groups
-from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.approximate import IvfIndex
+from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import ItemFactors
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.replica.served_blocks import replica_of
-from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics
 
 if TYPE_CHECKING:
@@ -61,13 +62,13 @@ def compare_searches(n: int) -> Figures:
     """Each search with its share of the true best."""
     faiss: Any = importlib.import_module("faiss")
     faiss.omp_set_num_threads(1)
-    rng, catalog, flat = np.random.default_rng(1), Catalog(DIM, ()), faiss.IndexFlatIP(1 + DIM)
+    rng, catalog, flat = np.random.default_rng(1), ItemCatalog(DIM, ()), faiss.IndexFlatIP(1 + DIM)
     factors = rng.standard_normal((n, 1 + DIM), np.float32)
     catalog.put(np.arange(n, dtype=np.uint64), ItemFactors(factors, {}))
     flat.add(factors)
     items = catalog.items
-    groups = Groups(items)
-    say(f"{n:,} items: grouped in {seconds(groups.extend, items, len(items.fids)):.1f} s")
+    groups = IvfIndex(items)
+    notify(f"{n:,} items: grouped in {seconds(groups.extend, items, len(items.fids)):.1f} s")
     searches: dict[str, Callable[[F32], Any]] = {
         "faiss_flat": lambda query: flat.search(query[None], K)[1][0],
         "exact": lambda query: items.best(query[1:], K, items.is_there),
@@ -76,17 +77,17 @@ def compare_searches(n: int) -> Figures:
     if n <= MOST_IN_GRAPH:
         graph = faiss.IndexHNSWFlat(1 + DIM, 16, faiss.METRIC_INNER_PRODUCT)
         graph.hnsw.efSearch = 2 * K
-        say(f"  HNSW index built in {seconds(graph.add, factors):.1f} s")
+        notify(f"  HNSW index built in {seconds(graph.add, factors):.1f} s")
         searches["faiss_hnsw"] = lambda query: graph.search(query[None], K)[1][0]
     queries = rng.standard_normal((30, 1 + DIM), np.float32)
     queries[:, 0] = 1
-    truth, figures = [*map(searches["faiss_flat"], queries)], {}
+    truth, metrics = [*map(searches["faiss_flat"], queries)], {}
     for name, search in searches.items():
         found = [np.isin(best, search(query)) for query, best in zip(queries, truth, strict=True)]
-        figures[f"{name}_recall_{n}"] = float(np.mean(found))
-        figures[f"{name}_ms_{n}"] = 1e3 * median([seconds(search, query) for query in queries])
-    return figures | {
-        f"exact_vs_flat_{n}": figures[f"faiss_flat_ms_{n}"] / figures[f"exact_ms_{n}"]
+        metrics[f"{name}_recall_{n}"] = float(np.mean(found))
+        metrics[f"{name}_ms_{n}"] = 1e3 * median([seconds(search, query) for query in queries])
+    return metrics | {
+        f"exact_vs_flat_{n}": metrics[f"faiss_flat_ms_{n}"] / metrics[f"exact_ms_{n}"]
     }
 
 
@@ -120,10 +121,10 @@ class Shop:
         for begin in range(0, n, _AT_ONCE):
             self.show(np.arange(begin, min(begin + _AT_ONCE, n)))
         predictor = Predictor(plan.examples.features, plan.make_model, self._replica, clock)
-        self._answers = ModelAnswers(
+        self._answers = ModelHandlers(
             predictor, ServingMetrics(self._replica), clock, 10_000, recommend=plan.serve.recommend
         )
-        self._answers.rehearse()
+        self._answers.warm_up_model()
         self.loaded_s = seconds(self._answers.open, wait=True)
         recommender: Any = self._answers.recommender
         settings: Any = plan.serve.recommend
@@ -208,7 +209,7 @@ def _wait_for(is_so: Callable[[], bool]) -> None:
 def answer_while_changing(n: int, answers: int) -> Figures:
     """Latency, and how long after its block a new item that beats all others is answered."""
     shop = Shop(n, ttl_s=86_400, shortlist=500)
-    say(f"{n:,} items: loaded by a server in {shop.loaded_s:.1f} s")
+    notify(f"{n:,} items: loaded by a server in {shop.loaded_s:.1f} s")
 
     def arrive(item: int) -> None:
         shop.show(np.array([item]), worth=5.0)
@@ -230,13 +231,13 @@ def count_wrong(answers: int) -> Figures:
     shop = Shop(20_000, ttl_s, shortlist=20)
     with shop.changing():
         for number in range(answers):
-            brands, asked_s = [number % BRANDS, number % 7], shop.now_s
+            brands, requested_s = [number % BRANDS, number % 7], shop.now_s
             found = shop.best(number, 10, brand=brands)
-            expired += int((shop.seen_s[found] + ttl_s < asked_s).sum())
+            expired += int((shop.seen_s[found] + ttl_s < requested_s).sum())
             filtered += int((~np.isin(found % BRANDS, brands)).sum())
             returned += len(found)
             if (number + 1) % 2_000 == 0:
-                say(f"{number + 1:,} of {answers:,} responses checked")
+                notify(f"{number + 1:,} of {answers:,} responses checked")
     return {"items_returned": returned, "expired_returned": expired, "filtered_returned": filtered}
 
 
@@ -244,10 +245,10 @@ def main() -> None:
     """Run it."""
     options = parse_options(str(__doc__).splitlines()[0], ("faiss",))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    figures: Figures = {}
+    metrics: Figures = {}
     for n in (100_000,) if options.quick else (100_000, 1_000_000, 10_000_000):
-        figures |= compare_searches(n) | answer_while_changing(n, 2_000)
-    finish(options, figures | count_wrong(3_000 if options.quick else 10_000))
+        metrics |= compare_searches(n) | answer_while_changing(n, 2_000)
+    finish(options, metrics | count_wrong(3_000 if options.quick else 10_000))
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import psutil
 
-from benchmarks.harness import finish, median, parse_options, rss_bytes, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, rss_bytes, seconds
 from benchmarks.table import CALL_KEYS, costs, fids_of, gradients, new_table, warm_up
 
 if TYPE_CHECKING:
@@ -48,14 +48,14 @@ def huge_bytes() -> int:
     return 0 if found is None else int(found[1]) << 10
 
 
-def draw(path: Path, millions: list[int], figures: Figures) -> None:
+def draw(path: Path, millions: list[int], metrics: Figures) -> None:
     """Costs by size, reads and updates beside inserts."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     left, right = figure.subplots(1, 2)
     for kind, axes in zip(_KINDS, (left, left, left, right), strict=True):
-        found = [figures[f"{kind}_ns_at_{size}m"] for size in millions]
+        found = [metrics[f"{kind}_ns_at_{size}m"] for size in millions]
         style = {"color": "gray", "linestyle": ":"} if kind == "take" else {}
         axes.plot(millions, found, marker="o", label=kind.replace("take", "np.take"), **style)
     for axes, title in ((left, "Existing rows"), (right, "New rows")):
@@ -66,7 +66,7 @@ def draw(path: Path, millions: list[int], figures: Figures) -> None:
         axes.legend(frameon=False)
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=110)
-    say(f"plot: {path}")
+    notify(f"plot: {path}")
 
 
 def main() -> None:
@@ -76,30 +76,32 @@ def main() -> None:
     most = psutil.virtual_memory().available // _ROW_BYTES // 1_000_000
     millions = [size for size in _MILLIONS[: 2 if options.quick else None] if size <= most]
     if millions[-1] < _MILLIONS[-1]:
-        say(f"up to {millions[-1]} M rows; this machine has memory for {most} M")
+        notify(f"up to {millions[-1]} M rows; this machine has memory for {most} M")
     rng, before = np.random.default_rng(1), rss_bytes()
     table = new_table(capacity_rows=millions[-1] * 1_000_000 + CALL_KEYS)
-    figures: Figures = {}
+    metrics: Figures = {}
     calls_s: list[float] = []
-    say(f"{'M rows':>8}" + "".join(f"{kind:>8}" for kind in _KINDS) + "  ns per row;  longest call")
+    notify(
+        f"{'M rows':>8}" + "".join(f"{kind:>8}" for kind in _KINDS) + "  ns per row;  longest call"
+    )
     for size in millions:
         calls_s += grow(table, size * 1_000_000)
         own = table._rows  # noqa: SLF001  # a copy of the rows would not fit beside them
         plain = own.arrays.words[: len(table) * own.layout.stride].reshape(len(table), -1)
         found = (*costs(table, plain, rng, _CALLS), median(calls_s[-_CALLS:]) / CALL_KEYS)
         for kind, cost_s in zip(_KINDS, found, strict=True):
-            figures[f"{kind}_ns_at_{size}m"] = cost_s * 1e9
+            metrics[f"{kind}_ns_at_{size}m"] = cost_s * 1e9
         shown = "".join(f"{cost_s * 1e9:8.0f}" for cost_s in found)
-        say(f"{size:8}{shown}{max(calls_s) * 1e3:22.1f} ms")
+        notify(f"{size:8}{shown}{max(calls_s) * 1e3:22.1f} ms")
     for kind in _KINDS if 150 in millions else ():
-        figures[f"{kind}_growth"] = figures[f"{kind}_ns_at_150m"] / figures[f"{kind}_ns_at_10m"]
-    figures["rows"] = len(table)
-    figures["memory_gb"] = rss_bytes() / 1e9
-    figures["huge_page_share"] = huge_bytes() / (rss_bytes() - before)
-    figures["longest_call_ms"] = max(calls_s) * 1e3
-    finish(options, figures)
+        metrics[f"{kind}_growth"] = metrics[f"{kind}_ns_at_150m"] / metrics[f"{kind}_ns_at_10m"]
+    metrics["rows"] = len(table)
+    metrics["memory_gb"] = rss_bytes() / 1e9
+    metrics["huge_page_share"] = huge_bytes() / (rss_bytes() - before)
+    metrics["longest_call_ms"] = max(calls_s) * 1e3
+    finish(options, metrics)
     if options.json is not None:
-        draw(options.json.with_suffix(".png"), millions, figures)
+        draw(options.json.with_suffix(".png"), millions, metrics)
 
 
 if __name__ == "__main__":

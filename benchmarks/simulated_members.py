@@ -120,7 +120,7 @@ class MetricsStream:
 class _PatientCoordination(ActorCoordination):
     """Never replaces the coordinator: an overloaded one is to be measured too."""
 
-    def _note_silence(self, *_: object, **__: object) -> None:
+    def _record_silence(self, *_: object, **__: object) -> None:
         pass
 
 
@@ -140,7 +140,7 @@ class SimulatedWorker:
         )
         self._generation: int | None = None
         self._own: Sequence[str] = ()
-        self._answered, self._kept_s = 0, 0.0
+        self._responded, self._kept_s = 0, 0.0
 
     @property
     def has_partition(self) -> bool:
@@ -158,8 +158,8 @@ class SimulatedWorker:
                 desired.assignment.partitions,
             )
             heartbeats.take_up(desired.assignment, None)
-            heartbeats.stand(seen, "learning")
-        is_requested = desired.state_request != self._answered
+            heartbeats.set_phase(seen, "learning")
+        is_requested = desired.state_request != self._responded
         if trains and (is_requested or time.monotonic() - self._kept_s >= self._every_s):
             self._kept_s, offset = time.monotonic(), position(self._began_s)
             # A worker that has resumed from a checkpoint knows a position in every partition.
@@ -173,8 +173,8 @@ class SimulatedWorker:
             heartbeats.count(offset, now_us)
             heartbeats.keep(state, dict(positions), self._stream.observed)
         if is_requested:
-            self._answered = desired.state_request
-            heartbeats.answer(desired.state_request)
+            self._responded = desired.state_request
+            heartbeats.respond(desired.state_request)
 
 
 def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
@@ -235,15 +235,15 @@ class Crowd:
         self._began_s = began_s
         self._threads = ThreadPoolExecutor(8)
         self._servers = {
-            f"shard-{shard}.{seat}": ShardServer(
-                f"shard-{shard}.{seat}",
+            f"shard-{shard}.{instance}": ShardServer(
+                f"shard-{shard}.{instance}",
                 open_store=partial(open_location, plan.store.url),
                 connect=_no_connection,
                 clock=SystemClock(),
                 prepare=lambda _: None,
             )
             for shard in range(len(plan.shards))
-            for seat in range(1 + plan.cluster.standbys)
+            for instance in range(1 + plan.cluster.standbys)
         }
         threading.Thread(target=self._push, daemon=True).start()
 
@@ -266,14 +266,14 @@ class Crowd:
         while True:
             time.sleep(_PUSH_S)
             offset, pushes = position(self._began_s), dict[int, Push]()
-            for seat, server in self._servers.items():
-                begin = reached[seat]
+            for instance, server in self._servers.items():
+                begin = reached[instance]
                 if begin not in pushes:
                     spans = tuple(Span(name, begin, offset) for name in sorted(partitions))
                     pushes[begin] = Push(spans, event_ts_us(offset))
                 with suppress(PsError):  # It does not lead yet.
                     server.push(pushes[begin])
-                    reached[seat] = offset
+                    reached[instance] = offset
 
 
 def _no_connection(*_: object) -> NoReturn:

@@ -17,7 +17,7 @@ import math
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from benchmarks.harness import Options, finish, say
+from benchmarks.harness import Options, finish, notify
 from benchmarks.unit_costs import UnitCosts, measure
 from trilith.ps.store.settings import CompactSection
 
@@ -127,9 +127,9 @@ def main() -> None:
         parser.error("all numbers but --standbys must be above 0")
     job, costs = Job(**given), measure(quick=options.quick)
     for one in (job, replace(job, batch_size=4 * job.batch_size, shards=2 * job.shards)):
-        say(f"\nlimits with {one.shards} shards and batches of {one.batch_size:,}, in events/s:")
+        notify(f"\nlimits with {one.shards} shards and batches of {one.batch_size:,}, in events/s:")
         for name, rate in limits(costs, one).items():
-            say(f"{rate:14,.0f}  {name}{' (too low)' if rate < job.events_per_s else ''}")
+            notify(f"{rate:14,.0f}  {name}{' (too low)' if rate < job.events_per_s else ''}")
     finish(options, {**asdict(costs), **needs(costs, job), "load_average": os.getloadavg()[0]})
 
 

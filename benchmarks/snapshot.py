@@ -28,7 +28,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 import numpy as np
 
 from benchmarks.click_load import BATCH, Stream, deepfm, fill, plan_of, running, shard_spec
-from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job.warmup import warm_up
@@ -85,7 +85,7 @@ def learn(learner: BatchLearner, stream: Iterator[Ready], turn_s: float) -> Seen
 
 
 def train_while_sealing(
-    job: SavedJob, location: Location, rows: int, turn_s: float, rounds: int, figures: Figures
+    job: SavedJob, location: Location, rows: int, turn_s: float, rounds: int, metrics: Figures
 ) -> None:
     """Turns with and without saving."""
     learner = BatchLearner(deepfm(), job.client, 0, Stages(SystemClock()))
@@ -103,7 +103,7 @@ def train_while_sealing(
         for saving in (number % 2 == 0, number % 2 == 1):
             with job.checkpoints.alone():
                 before = job.checkpoints.commit_all()
-                with job.store.upkeep_held():
+                with job.store.maintenance_held():
                     pass  # what the turn before began has ended
                 if not saving:
                     turns[saving] = learn(learner, stream, turn_s)
@@ -119,16 +119,16 @@ def train_while_sealing(
         pauses_s["longest_pause"].append(max(turns[True].batches_s) - usual_s)
         pauses_s["unsaved_pause"].append(max(turns[False].batches_s) - usual_s)
         pauses_s["longest_wait"].append(turns[True].longest_wait_s)
-        say(
+        notify(
             f"round {number + 1}: {turns[True].examples_per_s:,.0f} examples/s saving, "
             f"{turns[False].examples_per_s:,.0f} not, longest pause {pauses_s['longest_pause'][-1] * 1e3:.1f} ms"
         )
-    figures["train_while_sealing_ratio"] = median(ratios)
-    figures["train_examples_per_s"] = turns[False].examples_per_s
+    metrics["train_while_sealing_ratio"] = median(ratios)
+    metrics["train_examples_per_s"] = turns[False].examples_per_s
     for name, found in pauses_s.items():
-        figures[f"{name}_ms"], figures[f"{name}_median_ms"] = max(found) * 1e3, median(found) * 1e3
-    figures["touched_rows_per_s"] = touched / (rounds * turn_s)
-    figures["bytes_per_touched_row"] = written / max(touched, 1)
+        metrics[f"{name}_ms"], metrics[f"{name}_median_ms"] = max(found) * 1e3, median(found) * 1e3
+    metrics["touched_rows_per_s"] = touched / (rounds * turn_s)
+    metrics["bytes_per_touched_row"] = written / max(touched, 1)
 
 
 def saved_between(location: Location, first: Manifest, last: Manifest) -> tuple[int, int]:
@@ -148,7 +148,7 @@ def drop(path: Path) -> None:
 
 
 def compaction(
-    root: Path, location: Location, manifest: Manifest, rounds: int, figures: Figures
+    root: Path, location: Location, manifest: Manifest, rounds: int, metrics: Figures
 ) -> None:
     """The newest chain into a new base, against copying the same files into one."""
     chain = manifest.shards[0]
@@ -166,12 +166,12 @@ def compaction(
         compacted_s.append(seconds(compact, location, chain, memory_bytes=512 << 20))
         ratios.append(copied_s[-1] / compacted_s[-1])
     drop(target)
-    say(
+    notify(
         f"compaction of {size / 1e6:,.0f} MB ({len(paths)} files): {median(compacted_s):.2f} s, "
         f"copying {median(copied_s):.2f} s"
     )
-    figures["compact_vs_copy"] = median(ratios)
-    figures["compact_bytes_per_s"] = size / median(compacted_s)
+    metrics["compact_vs_copy"] = median(ratios)
+    metrics["compact_bytes_per_s"] = size / median(compacted_s)
 
 
 def copy(paths: list[Path], target: Path) -> None:
@@ -187,7 +187,7 @@ def copy(paths: list[Path], target: Path) -> None:
 
 
 def restoring(
-    root: Path, location: Location, manifest: Manifest, rounds: int, figures: Figures
+    root: Path, location: Location, manifest: Manifest, rounds: int, metrics: Figures
 ) -> None:
     """A commit that is one base, restored, against np.fromfile of that file."""
     chain = manifest.shards[0]
@@ -201,16 +201,16 @@ def restoring(
         restored_s.append(seconds(restore_shards, location, manifest, [shard_spec()]))
         ratios.append(read_s[-1] / restored_s[-1])
     size = path.stat().st_size
-    say(
+    notify(
         f"restore of {size / 1e6:,.0f} MB: {median(restored_s):.2f} s, np.fromfile "
         f"{median(read_s):.2f} s"
     )
-    figures["restore_vs_fromfile"] = median(ratios)
-    figures["restore_s"] = median(restored_s)
-    figures["restored_mb"] = size / 1e6
+    metrics["restore_vs_fromfile"] = median(ratios)
+    metrics["restore_s"] = median(restored_s)
+    metrics["restored_mb"] = size / 1e6
 
 
-def resharding(store: Path, rows: int, rounds: int, figures: Figures) -> None:
+def resharding(store: Path, rows: int, rounds: int, metrics: Figures) -> None:
     """Four shards' bases restored as three."""
     with running(plan_of(store, 4, NEVER)) as job:
         fill(job.client, rows)
@@ -219,15 +219,15 @@ def resharding(store: Path, rows: int, rounds: int, figures: Figures) -> None:
     location = open_location(str(store))
     three = [shard_spec(number, dense=False) for number in range(3)]
     taken_s = [seconds(restore_shards, location, manifest, three) for _ in range(rounds)]
-    figures["restore_4_to_3_shards_s"] = median(taken_s)
-    say(f"4 shards of {rows:,} rows in all, restored as 3: {median(taken_s):.2f} s")
+    metrics["restore_4_to_3_shards_s"] = median(taken_s)
+    notify(f"4 shards of {rows:,} rows in all, restored as 3: {median(taken_s):.2f} s")
 
 
 def commit_bases(job: SavedJob) -> Manifest:
     """A checkpoint whose chains are bases alone."""
     with job.checkpoints.alone():
         job.checkpoints.commit_all()
-        job.store.upkeep.compact_now()
+        job.store.maintenance.compact_now()
         return job.checkpoints.commit_chains()
 
 
@@ -236,28 +236,28 @@ def main() -> None:
     options = parse_options(str(__doc__).splitlines()[0])
     rows = 200_000 if options.quick else 5_000_000
     turn_s, rounds = (3.0, 2) if options.quick else (9.0, 5)
-    figures: Figures = {"rows": rows}
+    metrics: Figures = {"rows": rows}
     sys.setswitchinterval(SWITCH_INTERVAL_S)  # as the command does
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
         root = Path(folder) / "store"
         plan = plan_of(root, 1, COMPACT_EPOCHS)
-        say("compiling kernels")
+        notify("compiling kernels")
         warm_up(plan)
         location = open_location(str(root))
         with running(plan) as job:
-            say(f"filling {rows:,} rows")
+            notify(f"filling {rows:,} rows")
             fill(job.client, rows)
             commit_bases(job)
-            train_while_sealing(job, location, rows, turn_s, rounds, figures)
+            train_while_sealing(job, location, rows, turn_s, rounds, metrics)
             with job.checkpoints.alone():
                 manifest = job.checkpoints.commit_all()
-                with job.store.upkeep_held():
-                    compaction(root, location, manifest, rounds, figures)
+                with job.store.maintenance_held():
+                    compaction(root, location, manifest, rounds, metrics)
                 manifest = commit_bases(job)
         gc.collect()
-        restoring(root, location, manifest, rounds, figures)
-        resharding(Path(folder) / "shards", rows, rounds, figures)
-    finish(options, figures)
+        restoring(root, location, manifest, rounds, metrics)
+        resharding(Path(folder) / "shards", rows, rounds, metrics)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

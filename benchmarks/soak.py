@@ -40,7 +40,7 @@ import numpy as np
 import psutil
 import pyarrow as pa
 
-from benchmarks.harness import Options, finish, median, say
+from benchmarks.harness import Options, finish, median, notify
 from tests.home import use_temporary_home
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
@@ -49,13 +49,13 @@ from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 from trilith.tools.load.open_loop import OK, LoadSettings, load_servers
 from trilith.tools.load.ramp import best, ramp
-from trilith.tools.load.summary import summarise
+from trilith.tools.load.summary import summarize
 from trilith.tools.load.synthetic import SyntheticRequests
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ FULL_S = 180.0
 LOAD = 0.7
 RESTART_S = 60.0
 DEADLINE_S = 1.0
-_TICK_S, _LOOK_S, _ANSWER_S = 0.05, 2.0, 5.0
+_TICK_S, _POLL_S, _CALL_TIMEOUT_S = 0.05, 2.0, 5.0
 _REQUESTS = 200
 _FAILURES_SAID = 100
 
@@ -172,8 +172,8 @@ class Processes:
         for name in MEMBERS:
             with suppress(ValueError, ray.exceptions.RayError):
                 actor: Any = ray.get_actor(member_name(JOB, name), namespace=NAMESPACE)
-                asked = actor.__ray_call__.remote(lambda _: os.getpid())
-                found[name] = ray.get(asked, timeout=_ANSWER_S)
+                requested = actor.__ray_call__.remote(lambda _: os.getpid())
+                found[name] = ray.get(requested, timeout=_CALL_TIMEOUT_S)
         return found
 
     def watch(self, addresses: Sequence[str], stop: threading.Event) -> None:
@@ -181,7 +181,7 @@ class Processes:
         clock = SystemClock()
         began_s = clock.monotonic_s()
         victims = cycle(("replica-0", "replica-1"))
-        while not stop.wait(_LOOK_S):
+        while not stop.wait(_POLL_S):
             pids = self.pids()
             if len(pids) < len(MEMBERS) or not all(map(_is_ready, addresses)):
                 continue
@@ -219,16 +219,18 @@ def soak(duration_s: float, rate_per_s: float | None) -> Figures:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
         serve, events = free_port(), free_port()
-        job = JobText.read(write_job(folder, serve, events), spread=Spread(), serve=True)
+        job = JobText.read(write_job(folder, serve, events), spread=ProcessCounts(), serve=True)
         address = stack.enter_context(one_node())
-        run = stack.enter_context(running(job, address, wanted=ResumeSpec(), say=say, step=say))
+        run = stack.enter_context(
+            running(job, address, wanted=ResumeSpec(), notify=notify, step=notify)
+        )
         stack.enter_context(feeding(f"127.0.0.1:{events}"))
         has_begun = threading.Event()
         run.follow(has_begun, lambda _: has_begun.set(), hold=True)
         addresses = [f"127.0.0.1:{port}" for port in (serve, serve + 1)]
         pause = threading.Event()
         while not all(map(_is_ready, addresses)):
-            pause.wait(_LOOK_S)
+            pause.wait(_POLL_S)
         requests = _requests(addresses)
         # As many ids expire as come.
         pause.wait(2 * TTL_S)
@@ -261,7 +263,7 @@ def _capacity(address: str, requests: Sequence[pb.PredictRequest]) -> float:
         raise RuntimeError(
             "the replica missed its deadline at every rate because the machine is busy; pass --rate"
         )
-    say(f"one replica serves {highest.rate_per_s:,.0f}/s")
+    notify(f"one replica serves {highest.rate_per_s:,.0f}/s")
     return highest.rate_per_s
 
 
@@ -280,13 +282,13 @@ def _loaded(
             stop.set()
             watching.join()
     _say_failures(recording, [at_s - began_s for at_s in processes.killed_s])
-    load = summarise(recording)
+    load = summarize(recording)
     for status, fault in load.faults.items():
-        say(f"{status}: {fault}")
+        notify(f"{status}: {fault}")
     for name in MEMBERS:
         first, last = _growth(processes.rss, name)
         own_first, own_last = _growth(processes.anonymous, name)
-        say(
+        notify(
             f"{name:12} {first / 2**20:7.1f} MB, then {last / 2**20:7.1f}; "
             f"anonymous {own_first / 2**20:7.1f}, then {own_last / 2**20:7.1f}"
         )
@@ -314,7 +316,7 @@ def _say_failures(recording: Recording, killed_s: Sequence[float]) -> None:
         since = [due_s - one for one in killed_s if one <= due_s]
         after = f", {since[-1]:.2f} s after a kill" if since else ""
         took_s = recording.ended_s[at] - due_s
-        say(f"{due_s:.2f} s: {recording.statuses[at]} after {took_s:.2f} s{after}")
+        notify(f"{due_s:.2f} s: {recording.statuses[at]} after {took_s:.2f} s{after}")
 
 
 def main() -> None:

@@ -29,7 +29,7 @@ import pyarrow.csv as pc
 import pyarrow.json as pj
 import pyarrow.parquet as pq
 
-from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import find_files
@@ -51,7 +51,7 @@ KINDS: Mapping[str, pa.DataType] = {
 }
 _FILES_AT_A_TIME = 100
 # How often the descriptors of a run are counted.
-_LOOK_S = 0.02
+_POLL_S = 0.02
 SCHEMA = pa.schema(KINDS)
 TEXTS = pc.ConvertOptions(column_types=dict.fromkeys(SCHEMA.names, pa.string()))
 
@@ -104,7 +104,7 @@ def ours(path: Path, reader: Reader) -> int:
     return sum(len(chunk.offsets) for chunk in reader.read(file, 0))
 
 
-def readers(folder: Path, records: int, rounds: int, figures: Figures) -> None:
+def readers(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """Each of our readers against the plain one."""
     names = SCHEMA.names
     pairs: dict[str, tuple[Callable[[Path], int], Reader]] = {
@@ -112,16 +112,16 @@ def readers(folder: Path, records: int, rounds: int, figures: Figures) -> None:
         "jsonl": (plain_json, JsonLinesReader(select=names)),
         "parquet": (plain_parquet, ParquetReader(select=names)),
     }
-    say(f"{records:,} records{'plain':>12} {'ours':>8}  M records/s")
+    notify(f"{records:,} records{'plain':>12} {'ours':>8}  M records/s")
     for name, (plain, reader) in pairs.items():
         path = folder / f"clicks.{name}"
         if (plain(path), ours(path, reader)) != (records, records):  # also warms both up
             raise RuntimeError(f"{name}: not every record was read")
         times = [(seconds(plain, path), seconds(ours, path, reader)) for _ in range(rounds)]
         plain_s, ours_s = (median(list(column)) for column in zip(*times, strict=True))
-        say(f"{name:<16}{records / plain_s / 1e6:12.2f} {records / ours_s / 1e6:8.2f}")
-        figures[f"{name}_vs_pyarrow"] = plain_s / ours_s
-        figures[f"{name}_records_per_s"] = records / ours_s
+        notify(f"{name:<16}{records / plain_s / 1e6:12.2f} {records / ours_s / 1e6:8.2f}")
+        metrics[f"{name}_vs_pyarrow"] = plain_s / ours_s
+        metrics[f"{name}_records_per_s"] = records / ours_s
 
 
 def write_logs(folder: Path, records: int, files: int) -> None:
@@ -184,7 +184,7 @@ def train(logs: Path) -> Run:
             break
         with suppress(OSError):
             most = max(most, len(list(Path(f"/proc/{process.pid}/fd").iterdir())))
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     wall_s = time.perf_counter() - began_s
     process.returncode = os.waitstatus_to_exitcode(status)
     if process.returncode:
@@ -193,35 +193,35 @@ def train(logs: Path) -> Run:
     return Run(wall_s, found["elapsed_s"], usage.ru_maxrss << 10, most)
 
 
-def many_files(folder: Path, records: int, files: int, rounds: int, figures: Figures) -> None:
+def many_files(folder: Path, records: int, files: int, rounds: int, metrics: Figures) -> None:
     """One file against many with the same records."""
     write_logs(folder, records, files)
     pairs = [(train(folder / "one"), train(folder / "many")) for _ in range(rounds)]
     one_s = median([one.learning_s for one, _ in pairs])
     # What takes longer before learning begins, as telling the files apart, counts as well.
     more_s = median([many.wall_s - one.wall_s for one, many in pairs])
-    say(f"{records:,} records  one file: {one_s:.1f} s  {files:,} files: {one_s + more_s:.1f} s")
-    figures["one_file_examples_per_s"] = records / one_s
-    figures["many_files_speed"] = one_s / (one_s + more_s)
-    figures["many_files_rss_ratio"] = median(
+    notify(f"{records:,} records  one file: {one_s:.1f} s  {files:,} files: {one_s + more_s:.1f} s")
+    metrics["one_file_examples_per_s"] = records / one_s
+    metrics["many_files_speed"] = one_s / (one_s + more_s)
+    metrics["many_files_rss_ratio"] = median(
         [many.rss_bytes / one.rss_bytes for one, many in pairs]
     )
-    figures["many_files_descriptors"] = max(many.descriptors for _, many in pairs)
+    metrics["many_files_descriptors"] = max(many.descriptors for _, many in pairs)
 
 
 def main() -> None:
     """Run it."""
     options = parse_options("Compare file reading with pyarrow, and many files with one.")
     records = 50_000 if options.quick else 1_000_000
-    figures: Figures = {}
+    metrics: Figures = {}
     with tempfile.TemporaryDirectory() as folder:
         write(clicks(records), Path(folder))
-        readers(Path(folder), records, 3 if options.quick else 11, figures)
+        readers(Path(folder), records, 3 if options.quick else 11, metrics)
         if options.quick:
-            many_files(Path(folder), 100_000, 20, 1, figures)
+            many_files(Path(folder), 100_000, 20, 1, metrics)
         else:
-            many_files(Path(folder), 4_000_000, 800, 3, figures)
-    finish(options, figures)
+            many_files(Path(folder), 4_000_000, 800, 3, metrics)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

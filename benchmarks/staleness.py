@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import finish, median, medians, parse_options, say
+from benchmarks.harness import finish, median, medians, notify, parse_options
 from tests.ingest.kafka.broker import broker, make_topic
 from tests.ports import free_port
 from trilith.ingest.events_service.client import EventsClient
@@ -56,7 +56,7 @@ _LOAD = 0.9
 _LEAD = 200_000
 _LEAD_OF_5_S = 1_500_000
 _PART = 2_000
-_ASK_S, _SELDOM_S = 0.004, 0.05
+_CALL_TIMEOUT_S, _SELDOM_S = 0.004, 0.05
 _PROBE_S = 0.05
 # After which a job that does not get on ends the benchmark; a first start compiles kernels.
 _START_S, _STILL_S = 180.0, 30.0
@@ -146,7 +146,7 @@ class Site:
         # How many records the served weights have learned, and when that last changed.
         self._learned, self._changed_s = 0, time.perf_counter()
 
-    def speed(self, turn_s: float, lead: int = _LEAD, ask_s: float = _ASK_S) -> float:
+    def speed(self, turn_s: float, lead: int = _LEAD, ask_s: float = _CALL_TIMEOUT_S) -> float:
         """Records a second that the job learns while they come as fast as it takes them, from one epoch to another.
 
         It has learned all of them when this returns.
@@ -195,18 +195,18 @@ class Site:
                 if waiting and self._has_arrived(waiting[0][0]):
                     found.append(time.perf_counter() - waiting.popleft()[1])
                 else:
-                    self._ask_later(_ASK_S, at_all=not waiting)
+                    self._ask_later(_CALL_TIMEOUT_S, at_all=not waiting)
         return found
 
     def _has_arrived(self, probe: int) -> bool:
-        asked = {f"c{field}": _NEW_ID + probe for field in range(_FIELDS)}
-        answer = self._client.predict({}, [asked])
-        learned, now_s = answer.version.newest_event_ts_us + 1 - _BEGIN_US, time.perf_counter()
+        requested = {f"c{field}": _NEW_ID + probe for field in range(_FIELDS)}
+        respond = self._client.predict({}, [requested])
+        learned, now_s = respond.version.newest_event_ts_us + 1 - _BEGIN_US, time.perf_counter()
         if learned > self._learned:
             self._learned, self._changed_s = learned, now_s
         elif now_s - self._changed_s > _STILL_S:
             raise TimeoutError(f"the job has not trained for {_STILL_S:g} s")
-        return not answer.unknown_fids.get("default", 0)
+        return not respond.unknown_fids.get("default", 0)
 
     def _ask_later(self, after_s: float, *, at_all: bool = True) -> None:
         time.sleep(after_s)
@@ -296,7 +296,7 @@ def freshness(name: str, of: Site, load: float, rounds: int, turn_s: float) -> F
     for _ in range(rounds):
         per_s = of.speed(turn_s / 2)
         p50, p99 = np.quantile(of.probe(load * per_s, turn_s), [0.5, 0.99]).tolist()
-        say(f"{name:12} {per_s:10,.0f} records/s   p50 {p50:.3f} s   p99 {p99:.3f} s")
+        notify(f"{name:12} {per_s:10,.0f} records/s   p50 {p50:.3f} s   p99 {p99:.3f} s")
         found.append({f"{name}_p50_s": p50, f"{name}_p99_s": p99, f"{name}_records_per_s": per_s})
     return medians(found)
 
@@ -307,7 +307,7 @@ def sync_cost(rounds: int) -> float:
     with site("log", None) as often, site("log", "5s") as seldom:
         for _ in range(rounds):
             rates = [one.speed(4.0, _LEAD_OF_5_S, _SELDOM_S) for one in (often, seldom)]
-            say(f"sync cost    {rates[0]:10,.0f} records/s, {rates[1]:,.0f} with epochs of 5 s")
+            notify(f"sync cost    {rates[0]:10,.0f} records/s, {rates[1]:,.0f} with epochs of 5 s")
             costs.append(1.0 - rates[0] / rates[1])
     return median(costs)
 
@@ -316,15 +316,15 @@ def main() -> None:
     """Run all, and print the figures."""
     options = parse_options(__doc__ or "")
     rounds, turn_s = (1, 2.0) if options.quick else (5, 6.0)
-    figures: Figures = {}
+    metrics: Figures = {}
     with site("log", None) as one:
-        figures |= freshness("log", one, _LOAD, rounds, turn_s)
-        figures |= freshness("log_half", one, 0.5, 1, turn_s)
+        metrics |= freshness("log", one, _LOAD, rounds, turn_s)
+        metrics |= freshness("log_half", one, 0.5, 1, turn_s)
     for name, kind, interval in (("log_50ms", "log", "50ms"), ("kafka", "kafka", None)):
         with site(kind, interval) as one:
-            figures |= freshness(name, one, _LOAD, 1, turn_s)
-    figures["sync_cost"] = sync_cost(rounds)
-    finish(options, figures)
+            metrics |= freshness(name, one, _LOAD, 1, turn_s)
+    metrics["sync_cost"] = sync_cost(rounds)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from trilith.base.clock import SystemClock
-from trilith.cli.running import planned
+from trilith.cli.run_setup import planned
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.warmup import warm_up
 

@@ -29,7 +29,7 @@ import msgpack
 import pyarrow as pa
 import pyarrow.ipc
 
-from benchmarks.harness import finish, median, parse_options, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, seconds
 from benchmarks.joiner import joining
 from benchmarks.sources import SCHEMA, clicks, plain_csv, plain_json, write
 from tests.ingest.kafka.broker import broker, make_topic, produce
@@ -39,7 +39,7 @@ from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 from trilith.ingest.log.writer import LogWriter
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.files import find_files
@@ -73,7 +73,7 @@ def log_reader(folder: Path, columns: list[str]) -> int:
     return sum(len(chunk.offsets) for chunk in source.read(partition, 0))
 
 
-def reading(folder: Path, records: int, rounds: int, figures: Figures) -> None:
+def reading(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """A log against an Arrow file with the same records."""
     table = clicks(records)
     file, log = folder / "clicks.arrow", folder / "clicks"
@@ -87,14 +87,14 @@ def reading(folder: Path, records: int, rounds: int, figures: Figures) -> None:
         raise RuntimeError("not every record was read")
     times = [(seconds(arrow_reader, file), seconds(log_reader, log, names)) for _ in range(rounds)]
     arrow_s, log_s = (median(list(column)) for column in zip(*times, strict=True))
-    say(
+    notify(
         f"{records:,} records: arrow {records / arrow_s / 1e6:.1f} M/s, log {records / log_s / 1e6:.1f}"
     )
-    figures["log_vs_arrow"] = arrow_s / log_s
-    figures["log_records_per_s"] = records / log_s
+    metrics["log_vs_arrow"] = arrow_s / log_s
+    metrics["log_records_per_s"] = records / log_s
 
 
-def following(folder: Path, records: int, rounds: int, figures: Figures) -> None:
+def following(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
     """Followed text files against pyarrow's readers."""
     write(clicks(records), folder)
     kinds: tuple[tuple[str, str, Reader, Callable[[Path], int]], ...] = (
@@ -107,10 +107,10 @@ def following(folder: Path, records: int, rounds: int, figures: Figures) -> None
         def followed(path: Path = path, reader: Reader = reader) -> int:
             return live_reader(FollowedFiles(reader, partial(find_files, str(path))))
 
-        figures[name] = compare(name, partial(plain, path), followed, rounds)
+        metrics[name] = compare(name, partial(plain, path), followed, rounds)
 
 
-def consuming(records: int, rounds: int, figures: Figures) -> None:
+def consuming(records: int, rounds: int, metrics: Figures) -> None:
     """A Kafka topic against the plain consumer."""
     from confluent_kafka import Consumer, TopicPartition
 
@@ -134,12 +134,12 @@ def consuming(records: int, rounds: int, figures: Figures) -> None:
 
         def source() -> int:
             view = KafkaView(columns=tuple(SCHEMA.names), follow=False)
-            return live_reader(KafkaSource(topic, view))
+            return live_reader(KafkaTopicSource(topic, view))
 
-        figures["kafka_vs_consumer"] = compare(
+        metrics["kafka_vs_consumer"] = compare(
             "kafka_vs_consumer", partial(consumer, json.loads), source, rounds
         )
-        figures["kafka_vs_messages"] = compare(
+        metrics["kafka_vs_messages"] = compare(
             "kafka_vs_messages", partial(consumer, len), source, rounds
         )
 
@@ -161,7 +161,7 @@ def compare(name: str, plain: Callable[[], int], ours: Callable[[], int], rounds
         raise RuntimeError(f"{name}: not every record was read")
     times = [(seconds(plain), seconds(ours)) for _ in range(rounds)]
     plain_s, ours_s = (median(list(column)) for column in zip(*times, strict=True))
-    say(f"{name}: {plain_s / ours_s:.2f}")
+    notify(f"{name}: {plain_s / ours_s:.2f}")
     return plain_s / ours_s
 
 
@@ -184,7 +184,7 @@ def per_s(append: Callable[[int], object], producers: int, duration_s: float) ->
     return sum(done) / (time.perf_counter() - begin_s)
 
 
-def appending(folder: Path, duration_s: float, rounds: int, figures: Figures) -> None:
+def appending(folder: Path, duration_s: float, rounds: int, metrics: Figures) -> None:
     """Durable appends against the disk's own sync."""
     record = pa.RecordBatch.from_pylist([_RECORD])
     request = pb.AppendRequest(stream="served", msgpack=msgpack.packb([_RECORD]))
@@ -214,18 +214,18 @@ def appending(folder: Path, duration_s: float, rounds: int, figures: Figures) ->
         for _ in range(rounds):
             for name, (append, producers) in kinds.items():
                 found[name].append(per_s(append, producers, duration_s))
-        figures |= {name: median(rates) for name, rates in found.items()}
+        metrics |= {name: median(rates) for name, rates in found.items()}
         for name in kinds:
             if name != "fsync_per_s":
                 ratios = [a / b for a, b in zip(found[name], found["fsync_per_s"], strict=True)]
-                figures[name.replace("per_s", "vs_fsync")] = median(ratios)
+                metrics[name.replace("per_s", "vs_fsync")] = median(ratios)
         with EventsClient(server.address) as client:
             records = round(100_000 * duration_s)
             took_s = seconds(_append_all, client, records)
-        figures["client_records_per_s"] = records / took_s
+        metrics["client_records_per_s"] = records / took_s
     os.close(fd)
     single = log_reader(folder / "log", list(_RECORD))
-    figures["single_records_per_s"] = single / seconds(log_reader, folder / "log", list(_RECORD))
+    metrics["single_records_per_s"] = single / seconds(log_reader, folder / "log", list(_RECORD))
 
 
 def _append_all(client: EventsClient, records: int) -> None:
@@ -237,16 +237,16 @@ def _append_all(client: EventsClient, records: int) -> None:
 def main() -> None:
     """Run it."""
     options = parse_options(__doc__ or "", needs=("confluent_kafka",))
-    quick, figures = options.quick, dict[str, float]()
+    quick, metrics = options.quick, dict[str, float]()
     # Not in /tmp, which may be memory.
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as folder:
         path = Path(folder)
-        reading(path, 100_000 if quick else 4_000_000, 3 if quick else 11, figures)
-        following(path, 50_000 if quick else 500_000, 3 if quick else 7, figures)
-        consuming(50_000 if quick else 300_000, 3 if quick else 7, figures)
-        appending(path, 0.3 if quick else 2.0, 1 if quick else 5, figures)
-    joining(quick=quick, figures=figures)
-    finish(options, figures)
+        reading(path, 100_000 if quick else 4_000_000, 3 if quick else 11, metrics)
+        following(path, 50_000 if quick else 500_000, 3 if quick else 7, metrics)
+        consuming(50_000 if quick else 300_000, 3 if quick else 7, metrics)
+        appending(path, 0.3 if quick else 2.0, 1 if quick else 5, metrics)
+    joining(quick=quick, metrics=metrics)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import numpy as np
 
-from benchmarks.harness import finish, median, parse_options, rss_bytes, say, seconds
+from benchmarks.harness import finish, median, notify, parse_options, rss_bytes, seconds
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import RowwiseAdaGrad
@@ -98,7 +98,7 @@ def costs(table: Table, plain: F32, rng: np.random.Generator, calls: int) -> tup
     return tuple(median(values) / CALL_KEYS for values in times)
 
 
-def curve(options_quick: bool, figures: Figures) -> None:
+def curve(options_quick: bool, metrics: Figures) -> None:
     """Grow to the largest size; at each size on the way, time all three."""
     sizes = [100_000, 300_000, 1_000_000] if options_quick else []
     if not options_quick:
@@ -108,7 +108,7 @@ def curve(options_quick: bool, figures: Figures) -> None:
     before = rss_bytes()
     table = new_table()
     longest_s, begin = 0.0, 0
-    say(
+    notify(
         f"{'rows':>12} {'take':>8} {'pull':>8} {'push':>8} {'insert':>8}  ns per row; M rows/s pull"
     )
     for size in sizes:
@@ -119,25 +119,25 @@ def curve(options_quick: bool, figures: Figures) -> None:
         plain: F32 = np.tile(np.arange(DIM, dtype=np.float32), (size, 1))
         take_s, pull_s, push_s = costs(table, plain, rng, calls=20 if options_quick else 200)
         del plain
-        say(
+        notify(
             f"{size:>12,} {take_s * 1e9:8.1f} {pull_s * 1e9:8.1f} {push_s * 1e9:8.1f} "
             f"{insert_s * 1e9:8.1f}  {1e-6 / pull_s:.1f}"
         )
-        figures[f"pull_ns_at_{size}"] = pull_s * 1e9
+        metrics[f"pull_ns_at_{size}"] = pull_s * 1e9
         if size == measured:
-            figures["pull_vs_take"] = take_s / pull_s
-            figures["push_vs_pull"] = pull_s / push_s
-            figures["pull_rows_per_s"] = 1 / pull_s
-            figures["push_rows_per_s"] = 1 / push_s
-            figures["insert_rows_per_s"] = 1 / insert_s
+            metrics["pull_vs_take"] = take_s / pull_s
+            metrics["push_vs_pull"] = pull_s / push_s
+            metrics["pull_rows_per_s"] = 1 / pull_s
+            metrics["push_rows_per_s"] = 1 / push_s
+            metrics["insert_rows_per_s"] = 1 / insert_s
             # Resident memory, so that nothing the table keeps can be forgotten.
-            figures["overhead_bytes_per_row"] = grown / size - PAYLOAD_BYTES
-            figures["accounted_bytes_per_row"] = table.allocated_bytes / size
+            metrics["overhead_bytes_per_row"] = grown / size - PAYLOAD_BYTES
+            metrics["accounted_bytes_per_row"] = table.allocated_bytes / size
         begin = size
-    figures["longest_call_ms"] = longest_s * 1e3
+    metrics["longest_call_ms"] = longest_s * 1e3
 
 
-def churn(rows: int, figures: Figures) -> None:
+def churn(rows: int, metrics: Figures) -> None:
     """Ten rounds of insert, expire all, insert others: memory after the last against the first."""
     before = rss_bytes()
     table = new_table(ttl_s=TTL_S)
@@ -151,19 +151,19 @@ def churn(rows: int, figures: Figures) -> None:
         while len(table):
             table.expire(now_s=now_s + 2 * TTL_S, budget_rows=100_000)
         table.seal()
-    say(f"churn of {rows:,} rows, MiB after each insert: {[g >> 20 for g in grown]}")
-    figures["rss_growth_ratio"] = grown[-1] / grown[0]
+    notify(f"churn of {rows:,} rows, MiB after each insert: {[g >> 20 for g in grown]}")
+    metrics["rss_growth_ratio"] = grown[-1] / grown[0]
 
 
 def main() -> None:
     """Run it."""
     options = parse_options("Compare the embedding table with np.take.")
-    figures: Figures = {}
-    say("compiling kernels")
+    metrics: Figures = {}
+    notify("compiling kernels")
     warm_up()
-    curve(options.quick, figures)
-    churn(100_000 if options.quick else 1_000_000, figures)
-    finish(options, figures)
+    curve(options.quick, metrics)
+    churn(100_000 if options.quick else 1_000_000, metrics)
+    finish(options, metrics)
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ import pyarrow as pa
 
 from benchmarks import torch_deepfm
 from benchmarks.commands import Train, VowpalWabbit, write_for_vw
-from benchmarks.harness import finish, median, medians, parse_options, say
+from benchmarks.harness import finish, median, medians, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.ingest.sources.columnar import ArrowReader
 from trilith.ingest.sources.file_source import FileSource
@@ -162,7 +162,9 @@ def compare_logistic(folder: Path, arrow: Path, log: pa.Table, rounds: int) -> F
                 "log_loss_vs_vw": ours.log_loss / loss,
             }
         )
-        say(f"logistic, round {number + 1}: {ours.learning_s:.2f} s, vw {fastest.learning_s:.2f} s")
+        notify(
+            f"logistic, round {number + 1}: {ours.learning_s:.2f} s, vw {fastest.learning_s:.2f} s"
+        )
     return medians(found)
 
 
@@ -185,7 +187,7 @@ def compare_factorisation(folder: Path, records: int, rounds: int) -> Figures:
                 "fm_example_log_loss_vs_vw": ours.log_loss / theirs.log_loss,
             }
         )
-        say(f"fm, round {number + 1}: {ours.learning_s:.2f} s, vw {theirs.learning_s:.2f} s")
+        notify(f"fm, round {number + 1}: {ours.learning_s:.2f} s, vw {theirs.learning_s:.2f} s")
     return medians(found)
 
 
@@ -247,7 +249,7 @@ def compare_deepfm(arrow: Path, records: int, rounds: int) -> Figures:
     if torch_deepfm.is_installed():
         each_s["torch"] = []
     else:
-        say("deepfm_vs_torch is skipped: torch is not installed (make bench installs it)")
+        notify("deepfm_vs_torch is skipped: torch is not installed (make bench installs it)")
     for number in range(rounds):
         for name, found in each_s.items():
             # Of the slower ones fewer examples.
@@ -263,7 +265,7 @@ def compare_deepfm(arrow: Path, records: int, rounds: int) -> Figures:
             found.append(elapsed_s / n)
             figures[f"deepfm_log_loss_{name}"] = loss
         rates = ", ".join(f"{name} {1 / found[-1]:,.0f}" for name, found in each_s.items())
-        say(f"deepfm, round {number + 1}: {rates} examples/s")
+        notify(f"deepfm, round {number + 1}: {rates} examples/s")
     large = each_s["batch4096"]
     figures["deepfm_examples_per_s"] = 1 / median(large)
     for name, found in each_s.items():
@@ -307,10 +309,10 @@ def main() -> None:
     rounds = 1 if options.quick else 5
     figures: Figures = {"examples": records}
     with tempfile.TemporaryDirectory(prefix="trilith-bench-") as folder:
-        say(f"writing {records:,} examples of 39 fields")
+        notify(f"writing {records:,} examples of 39 fields")
         arrow = Path(folder) / "log.arrow"
         log = write_log(arrow, records)
-        say("compiling kernels")
+        notify("compiling kernels")
         for make in (logistic_learner, factorisation_learner, deepfm_learner):
             examples, learner = make()
             warm_up_learner(learner, examples.features.layout)
@@ -318,7 +320,7 @@ def main() -> None:
 
         river_records = 2_000 if options.quick else 20_000
         figures["river_examples_per_s"], river_loss = run_river(arrow, river_records)
-        say(f"river: log loss {river_loss:.4f} over its {river_records:,} examples")
+        notify(f"river: log loss {river_loss:.4f} over its {river_records:,} examples")
 
         figures |= compare_factorisation(Path(folder), records // 5, rounds)
         figures |= compare_deepfm(arrow, 50_000 if options.quick else 300_000, rounds)

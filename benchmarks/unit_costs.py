@@ -21,11 +21,11 @@ import numpy as np
 
 from benchmarks import dense, joiner
 from benchmarks.cluster import BATCH, JOB, write_log
-from benchmarks.harness import say
+from benchmarks.harness import notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.job_processes import make_worker
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encode_block
 from trilith.ps.kernels import index
@@ -256,12 +256,12 @@ def _data_path(folder: Path, batches: int, counts: tuple[int, ...]) -> dict[str,
     by_shards = {}
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as child:
         for shards in counts:
-            job = JobText.read(folder / "job.yaml", spread=Spread(shards=shards))
+            job = JobText.read(folder / "job.yaml", spread=ProcessCounts(shards=shards))
             addresses, plan = child.submit(_start, job).result(), job.plan(source=True)
             leaders = tuple(Leader(shard, at, 1) for shard, at in enumerate(addresses))
             train = partial(_train, plan, leaders, child, batches)
             by_shards[shards] = found = train()
-            say(
+            notify(
                 f"{shards:3} shards: a batch takes {1e3 * found[0]:.0f} ms of the worker's CPU and "
                 f"{1e3 * found[1]:.0f} ms of all shards'"
             )
@@ -288,14 +288,14 @@ def measure(*, quick: bool) -> UnitCosts:
     """Measure all unit costs."""
     with tempfile.TemporaryDirectory(prefix="bench-sizing-") as folder:
         costs = _data_path(Path(folder), *((4, (1, 8)) if quick else (24, (1, 16, 64))))
-    say("a large dense model on 4 shards")
-    figures = dense.measure(4, 2 if quick else 5)
+    notify("a large dense model on 4 shards")
+    metrics = dense.measure(4, 2 if quick else 5)
     # A float32 travels each way for each parameter.
-    parameters = figures["shard_mb_4"] * 1e6 / 8
-    say("the joiner")
+    parameters = metrics["shard_mb_4"] * 1e6 / 8
+    notify("the joiner")
     joiner.spilled(2)
     return UnitCosts(
         **costs,
-        shard_parameter_s=figures["shard_cpu_ms_4"] / 1e3 / parameters,
+        shard_parameter_s=metrics["shard_cpu_ms_4"] / 1e3 / parameters,
         joiner_event_s=1 / joiner.spilled(10 if quick else 100, time.process_time),
     )

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from benchmarks.harness import say
+from benchmarks.harness import notify
 from benchmarks.predict_server import CANDIDATES, CONTEXT, values_of
 
 if TYPE_CHECKING:
@@ -62,10 +62,10 @@ def filled_redis() -> Iterator[Any]:
                 server.terminate()
 
 
-def _wait_for(client: Any, refusal: type[Exception]) -> None:
+def _wait_for(client: Any, rejection: type[Exception]) -> None:
     end_s = time.monotonic() + _START_S
     while time.monotonic() < end_s:
-        with contextlib.suppress(refusal):
+        with contextlib.suppress(rejection):
             client.ping()
             return
         time.sleep(0.05)
@@ -100,14 +100,14 @@ def application(client: Any) -> Any:
     model, app = traced_deepfm(torch), fastapi.FastAPI()
 
     async def predict(request: Any) -> Any:
-        asked = orjson.loads(await request.body())
+        requested = orjson.loads(await request.body())
         keys: dict[str, int] = {}
 
         def places_of(values: dict[str, Any], names: dict[str, int]) -> list[int]:
             return [keys.setdefault(f"{name}:{values[name]}", len(keys)) for name in names]
 
-        shared = places_of(asked["context"], CONTEXT)
-        places = np.array([shared + places_of(one, CANDIDATES) for one in asked["candidates"]])
+        shared = places_of(requested["context"], CONTEXT)
+        places = np.array([shared + places_of(one, CANDIDATES) for one in requested["candidates"]])
         found = bytearray().join(row or _ZEROS for row in client.mget(list(keys)))
         rows = torch.frombuffer(found, dtype=torch.float32).view(len(keys), -1)
         with torch.inference_mode():
@@ -129,7 +129,7 @@ def main() -> None:
         serving = threading.Thread(target=server.run, args=([listening],))
         serving.start()
         port = listening.getsockname()[1]
-        say(f"{port} {port}")
+        notify(f"{port} {port}")
         sys.stdin.read()
         server.should_exit = True
         serving.join()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import exit_codes
-from trilith.cli.options import FiguresFile, KeepGoing, MaxExamples, Plain, Quiet
+from trilith.cli.options import KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
 from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
 
 if TYPE_CHECKING:
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.cli.reporter import Reporter
-    from trilith.tools.compare.comparison import Contender, Setting
-    from trilith.tools.compare.entrants import Look
+    from trilith.tools.compare.comparison import TrialConfig, TrialResult
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.learner_server import LearnerServer
+    from trilith.tools.compare.trials import TrialProgress
 
 # The interval between progress lines. A live panel is refreshed at every poll instead.
 _LINE_EVERY_S = 5.0
@@ -74,7 +74,7 @@ def compare(
     keep_all: KeepAll = False,
     processes: Processes = None,
     max_examples: MaxExamples = None,
-    json_file: FiguresFile = None,
+    json_file: MetricsFile = None,
     out: Out = None,
     no_report: NoReport = False,
     digest: Annotated[
@@ -102,10 +102,10 @@ def compare(
     with exit_codes(", ".join(map(str, job_files))), learner_server(processes) as server:
         from trilith.cli.reporter import reporting
         from trilith.cli.signals import StopOnSignal
-        from trilith.tools.compare.contenders import contending, settings_of, variation
+        from trilith.tools.compare.configurations import job_variants, settings_of, variation
         from trilith.tools.compare.findings import findings
 
-        chosen = contending(job_files, [variation(one) for one in vary or ()])
+        chosen = job_variants(job_files, [variation(one) for one in vary or ()])
         if len(chosen) < 2:
             raise typer.BadParameter(
                 "there is only one configuration to compare; add --vary KEY=VALUE,VALUE or another job "
@@ -115,7 +115,7 @@ def compare(
         name = settings[0].plan.name
         with StopOnSignal() as signals:
             with reporting(name, plain=plain, quiet=quiet) as reporter:
-                contenders = side_by_side(
+                trials = side_by_side(
                     settings,
                     reporter,
                     signals.stop,
@@ -123,17 +123,17 @@ def compare(
                     keep_all=keep_all,
                     hashed=digest,
                 )
-            found = findings(contenders)
+            found = findings(trials)
             if found is not None:
                 title = f"{name}: {len(settings)} settings on {found.best.examples:,} examples"
                 if signals.cause:
                     title += f", stopped by {signals.cause}"
-                show(title, contenders, found)
+                show(title, trials, found)
                 if json_file is not None:
-                    _write_json(json_file, contenders, found, [one.changes for one in chosen])
+                    _write_json(json_file, trials, found, [one.changes for one in chosen])
                 if not no_report or out is not None:
-                    _write_report(out, name, title, contenders, found)
-            failure = next((one.error for one in contenders if one.error is not None), None)
+                    _write_report(out, name, title, trials, found)
+            failure = next((one.error for one in trials if one.error is not None), None)
             if failure is not None:
                 raise failure
     raise typer.Exit(signals.exit_code)
@@ -149,24 +149,24 @@ def learner_server(processes: int | None) -> AbstractContextManager[LearnerServe
 
 
 def side_by_side(
-    settings: Sequence[Setting],
+    settings: Sequence[TrialConfig],
     reporter: Reporter,
     stop: threading.Event,
     server: LearnerServer | None,
     *,
     keep_all: bool,
     hashed: bool = False,
-) -> list[Contender]:
+) -> list[TrialResult]:
     """Compile the kernels and run the comparison with progress. Without `server`, train in-process."""
     from trilith.base.clock import SystemClock
     from trilith.job.warmup import warm_up, warm_up_reading
-    from trilith.tools.compare.comparison import alone
     from trilith.tools.compare.comparison import compare as compare_settings
+    from trilith.tools.compare.comparison import training_only
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.sent_stream import can_be_sent
 
     reporter.step("compiling (the first time it takes up to a minute)")
-    plans = [alone(setting.plan) for setting in settings]
+    plans = [training_only(setting.plan) for setting in settings]
     learners = None
     if server is not None and all(can_be_sent(plan.source) for plan in plans):
         learners = LearnerProcesses(server)
@@ -181,22 +181,22 @@ def side_by_side(
         stop,
         keep_all=keep_all,
         hashed=hashed,
-        on_look=_telling(reporter),
+        on_progress=_progress_printer(reporter),
         processes=learners,
     )
 
 
-def _telling(reporter: Reporter) -> Callable[[Sequence[Look]], None]:
+def _progress_printer(reporter: Reporter) -> Callable[[Sequence[TrialProgress]], None]:
     """Return a callback that prints progress, and warns once if memory runs low."""
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import PanelReporter
     from trilith.tools.compare.progress import ComparisonProgress
 
     every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
-    return ComparisonProgress(reporter.step, reporter.say, SystemClock(), every_s).note
+    return ComparisonProgress(reporter.step, reporter.notify, SystemClock(), every_s).record
 
 
-def show(title: str, contenders: Sequence[Contender], found: Findings) -> None:
+def show(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
     from rich.table import Table
 
     from trilith.cli.terminal.console import console
@@ -218,7 +218,7 @@ def show(title: str, contenders: Sequence[Contender], found: Findings) -> None:
 
 
 def _write_json(
-    file: Path, contenders: Sequence[Contender], found: Findings, changes: Sequence[Any]
+    file: Path, contenders: Sequence[TrialResult], found: Findings, changes: Sequence[Any]
 ) -> None:
     import json
 
@@ -247,9 +247,15 @@ def _write_json(
 
 
 def _write_report(
-    asked: Path | None, name: str, title: str, contenders: Sequence[Contender], found: Findings
+    requested: Path | None,
+    name: str,
+    title: str,
+    contenders: Sequence[TrialResult],
+    found: Findings,
 ) -> None:
     from trilith.cli.report_file import write_page
     from trilith.tools.compare.page import comparison_page
 
-    write_page(comparison_page(title, contenders, found), asked, Path("runs", name, "compare.html"))
+    write_page(
+        comparison_page(title, contenders, found), requested, Path("runs", name, "compare.html")
+    )

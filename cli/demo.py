@@ -13,7 +13,7 @@ from trilith.cli.options import Plain, Quiet
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.tools.demo.run import Seen
+    from trilith.tools.demo.run import DemoResult
     from trilith.tools.demo.summary import Number
 
 
@@ -51,12 +51,12 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
 
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import reporting
-    from trilith.cli.running import compile_kernels
+    from trilith.cli.run_setup import compile_kernels
     from trilith.cli.signals import StopOnSignal
     from trilith.cli.terminal.console import console
     from trilith.tools.demo.job import demo_plan
     from trilith.tools.demo.run import run_demo
-    from trilith.tools.demo.summary import summarise
+    from trilith.tools.demo.summary import summarize
 
     quarantine = out / "quarantine.jsonl"
     _check_folder(out)
@@ -71,15 +71,15 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
                 seconds=seconds,
                 clock=SystemClock(),
                 stop=signals.stop,
-                on_start=lambda loop: reporter.say(
+                on_start=lambda loop: reporter.notify(
                     f"status page: {loop.page_url}\nserving on {loop.address}; ps-admin reaches it at "
                     f"{loop.admin_address}"
                 ),
                 on_progress=reporter.progress,
-                say=reporter.say,
+                notify=reporter.notify,
             )
             reporter.step("writing the report")
-            summary = summarise(seen)
+            summary = summarize(seen)
             report = _write(out, seen, summary)
         screen = console()
         screen.print(_summary_table(summary, seen.errors))
@@ -98,7 +98,7 @@ def _check_folder(out: Path) -> None:
         raise typer.BadParameter(f"{out} is not empty: it has {others[0]}; give --out a new folder")
 
 
-def _write(out: Path, seen: Seen, summary: Mapping[str, Number]) -> Path:
+def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
 
     from trilith.tools.demo.page import demo_page
@@ -113,15 +113,15 @@ def _write(out: Path, seen: Seen, summary: Mapping[str, Number]) -> Path:
 def _machine() -> str:
     import platform
 
-    from trilith.base.machine import processors
+    from trilith.base.machine import available_cpus
 
-    return f"Run on {processors()} cores, Python {platform.python_version()}"
+    return f"Run on {available_cpus()} cores, Python {platform.python_version()}"
 
 
 def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> Any:
     from rich.table import Table
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
     table = Table(title="demo", title_justify="left", show_header=False)
     table.add_column(style="dim")
@@ -137,9 +137,9 @@ def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> 
         ("normalized entropy", "normalized_entropy"),
         ("calibration", "calibration"),
     ):
-        table.add_row(label, figures.metric(summary[name]))
-    table.add_row("staleness p50", figures.seconds(summary["staleness_p50_s"]))
-    table.add_row("staleness p99", figures.seconds(summary["staleness_p99_s"]))
+        table.add_row(label, formatting.metric(summary[name]))
+    table.add_row("staleness p50", formatting.seconds(summary["staleness_p50_s"]))
+    table.add_row("staleness p99", formatting.seconds(summary["staleness_p99_s"]))
     for label, name in (
         ("rows", "rows"),
         ("rows admitted", "rows_admitted"),
@@ -148,8 +148,8 @@ def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> 
         ("predict requests", "predict_requests"),
     ):
         table.add_row(label, f"{summary[name]:,}")
-    table.add_row("predict p50", f"{figures.metric(summary['predict_p50_ms'], 2)} ms")
-    table.add_row("predict p99", f"{figures.metric(summary['predict_p99_ms'], 2)} ms")
+    table.add_row("predict p50", f"{formatting.metric(summary['predict_p50_ms'], 2)} ms")
+    table.add_row("predict p99", f"{formatting.metric(summary['predict_p99_ms'], 2)} ms")
     table.add_row("predict errors", f"{summary['predict_errors']:,}")
     for name, count in errors.items():
         table.add_row(f"  {name}", f"{count:,}")

@@ -28,9 +28,9 @@ Examples:
 """
 _LISTEN = "127.0.0.1:8600"
 _EXAMPLES_SHOWN, _SHOWN_CHARS = 3, 200
-_TOLD_EVERY = 1_000
+_REPORTED_EVERY = 1_000
 # Print a notice if the service does not respond within this time.
-_ANSWER_S = 2.0
+_CALL_TIMEOUT_S = 2.0
 # The interval between checks for Ctrl-C.
 _WAIT_S = 0.2
 
@@ -87,7 +87,7 @@ def append(
             console(stderr=True).status(f"appending to {stream}", spinner="line") as line,
             EventsClient(target, token=access.token, tls=access.tls) as client,
         ):
-            if not client.answers(_ANSWER_S):
+            if not client.answers(_CALL_TIMEOUT_S):
                 line.console.print(
                     f"no events service responds at {target} yet; retrying. You can start one with "
                     "trilith events serve FOLDER",
@@ -98,7 +98,7 @@ def append(
             for one in records:
                 client.append(stream, one)
                 appended += 1 if isinstance(one, dict) else one.num_rows
-                if not isinstance(one, dict) or appended % _TOLD_EVERY == 0:
+                if not isinstance(one, dict) or appended % _REPORTED_EVERY == 0:
                     line.update(f"appending to {stream}: {appended:,} records")
     typer.echo(f"{stream}: {appended:,} records appended", err=True)
     if left_out.count:
@@ -136,10 +136,10 @@ def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
 
 def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
-    from trilith.job.open_file import reader_of_everything
+    from trilith.job.open_file import all_columns_reader
 
     for file in find_files(path):
-        for chunk in reader_of_everything(file, kind).read(file, 0):
+        for chunk in all_columns_reader(file, kind).read(file, 0):
             for one in chunk.rejected:
                 left_out.add(one.offset, one.reason, one.record)
             if chunk.columns.num_rows:
@@ -206,13 +206,13 @@ def status(
         return
     from rich.table import Table
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.terminal.console import console
 
     table = Table("stream", "first", "end", "size", "needed by")
     for name, one in found.items():
         consumers = ", ".join(f"{who} from {at:,}" for who, at in one["consumers"].items())
-        size = figures.size(one["bytes"])
+        size = formatting.size(one["bytes"])
         table.add_row(name, f"{one['first']:,}", f"{one['end']:,}", size, consumers)
     console().print(table)
 

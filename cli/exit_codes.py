@@ -83,8 +83,8 @@ def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
     except OSError as error:
         if error.filename is None:
             raise
-        told = f"{str(error.filename)[:_SHOWN]} cannot be used: {error.strerror}"
-        _fail(f"{subject}: {told}", Exit.FAILED, error, as_json=as_json)
+        reported = f"{str(error.filename)[:_SHOWN]} cannot be used: {error.strerror}"
+        _fail(f"{subject}: {reported}", Exit.FAILED, error, as_json=as_json)
 
 
 def _fail(message: str, code: Exit, error: Exception, *, as_json: bool) -> None:

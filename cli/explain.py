@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from trilith.cli.exit_codes import exit_codes
-from trilith.cli.options import Checkpoint, JobFile, ServersToAsk, StoreToRead
+from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def explain(
     ] = 20,
     store: StoreToRead = None,
     epoch: Checkpoint = None,
-    target: ServersToAsk = None,
+    target: ServerTargets = None,
     label: Annotated[
         str,
         typer.Option(
@@ -117,8 +117,9 @@ def explain(
 
 
 def _plan(job_file: Path, store: str | None) -> Plan:
-    from trilith.job import load_job, resolve
+    from trilith.job import load_job
     from trilith.job.open_source import NoSource
+    from trilith.job.planner import resolve
 
     return resolve(load_job(job_file), source=NoSource(), store=store)
 
@@ -165,7 +166,9 @@ def _show_prediction(
 
     example = {**slate.context, **slate.candidate}
     found = (
-        _asked(slate, target, label, access) if target else _from_store(plan, slate, epoch, label)
+        _from_server(slate, target, label, access)
+        if target
+        else _from_store(plan, slate, epoch, label)
     )
     if as_json:
         typer.echo(json.dumps(_as_object(plan, example, found), indent=2))
@@ -181,7 +184,9 @@ def _show_prediction(
     )
 
 
-def _asked(slate: _Slate, target: list[str], label: str, access: Access) -> ExplainedPrediction:
+def _from_server(
+    slate: _Slate, target: list[str], label: str, access: Access
+) -> ExplainedPrediction:
     from trilith.serving.client import PredictClient
 
     with PredictClient(target, timeout_s=60.0, token=access.token, tls=access.tls) as client:
@@ -300,7 +305,7 @@ def _table(
 ) -> Any:
     from rich.table import Table
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
     explanation, values = found.explanation, _values(plan, example)
     table = Table("feature", "value", show_footer=True)
@@ -313,7 +318,7 @@ def _table(
     grouped = _grouped(plan, explanation.contributions)
     for one, count in sorted(grouped, key=lambda each: -abs(each[0].total)):
         unknown = " (no embedding)" if found.unknown_fids.get(one.feature) else ""
-        value = values.get(one.feature) or f"{figures.count(count, 'number')} of the stream"
+        value = values.get(one.feature) or f"{formatting.count(count, 'number')} of the stream"
         table.add_row(
             one.feature,
             f"{value}{unknown}",
@@ -348,7 +353,7 @@ def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
 
     from rich.table import Table
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     table = Table(title=f"{slot.settings}; {slot.rows:,} rows", title_justify="left")
@@ -359,9 +364,9 @@ def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
         seen_us = None if row.last_seen_s is None else row.last_seen_s * 1_000_000
         table.add_row(
             screen.fid(row.fid) if row.name is None else row.name,
-            f"{row.weights[0]:+.4f}" if has_weight else figures.UNKNOWN,
+            f"{row.weights[0]:+.4f}" if has_weight else formatting.UNKNOWN,
             f"{math.hypot(*row.weights):.4f}",
-            figures.instant(seen_us),
+            formatting.instant(seen_us),
         )
     return table
 

@@ -68,13 +68,13 @@ def serve_frozen(
     job_file: Path, store: str | None, options: FrozenOptions, *, plain: bool, quiet: bool
 ) -> None:
     """Serve a checkpoint until a signal arrives."""
-    from trilith.cli.running import served_job
+    from trilith.cli.run_setup import served_job
 
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
     with served_job(job_file, http=options.http, replicas=replicas) as job:
-        from trilith.job import resolve
         from trilith.job.open_source import NoSource
+        from trilith.job.planner import resolve
 
         plan = resolve(job, source=NoSource(), store=store)
         _serve(plan, options, plain=plain, quiet=quiet)
@@ -85,7 +85,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
     from trilith.base.units import Routine
     from trilith.cli.predict import freshness
     from trilith.cli.reporter import reporting
-    from trilith.cli.running import ending_at_once, unless_stopped
+    from trilith.cli.run_setup import exit_if_compiling, unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events
     from trilith.serving.errors import ConfigError
@@ -118,7 +118,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
     # Without training, there is no progress for a live panel to show.
     with (
         StopOnSignal(reloads=True) as signals,
-        ending_at_once(plan.name, signals, is_done=True),
+        exit_if_compiling(plan.name, signals, is_done=True),
         reporting(plan.name, plain=plain, quiet=quiet) as reporter,
     ):
         reporter.step("reading the model")
@@ -126,7 +126,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
             plan,
             options.checkpoint,
             clock,
-            reporter.say,
+            reporter.notify,
             shared=config.processes > 1,
             buckets=buckets,
         )
@@ -144,23 +144,27 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
                     config = replace(config, parallel_predictions=config.threads)
                     reporter.step(f"waiting for the parts, then {compiling}")
                     ends.callback(others.close)
-                    if not others.wait_reached(signals.stop, reporter.say, predictor.rehearse):
+                    if not others.wait_reached(
+                        signals.stop, reporter.notify, predictor.warm_up_model
+                    ):
                         return
                 else:
                     reporter.step(compiling)
-                    unless_stopped(predictor.rehearse, signals.stop)
+                    unless_stopped(predictor.warm_up_model, signals.stop)
                 server = _started(predictor, config, options.listen)
                 if url := http_url(server):
-                    reporter.say(f"serving HTTP at {url}")
+                    reporter.notify(f"serving HTTP at {url}")
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
             version = model.replica.version()
             fresh = freshness(version, version.staleness_s(clock.now_us()))
-            reporter.say(
+            reporter.notify(
                 f"{what} on {server.target}, frozen at epoch {model.manifest.at.epoch}, {fresh}; Ctrl-C stops"
             )
             signals.stop.wait()
-            reporter.say(Routine(f"stopped by {signals.cause}: finishing the requests in flight"))
+            reporter.notify(
+                Routine(f"stopped by {signals.cause}: finishing the requests in flight")
+            )
             server.withdraw()
             threading.Event().wait(signals.notice_s(config.notice_s))
 
@@ -168,10 +172,10 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
 def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
     """Start a server at `listen`, or else at or near the job file's address. Raises ServerStartError."""
     from trilith.base.clock import SystemClock
-    from trilith.serving.starting import start_near, start_server
+    from trilith.serving.starting import start_server, start_with_port_fallback
 
     if listen is None:
-        return start_near(predictor, SystemClock(), config)
+        return start_with_port_fallback(predictor, SystemClock(), config)
     return start_server(predictor, SystemClock(), _listening(config, listen))
 
 
@@ -208,14 +212,14 @@ def _read_parts(
 ) -> OtherParts:
     """Connect a replica to the embedding servers, using the job's own token and TLS settings."""
     from trilith.base.rpc.certificates import to_own_server
-    from trilith.base.rpc.tokens import OwnToken, first_of
+    from trilith.base.rpc.tokens import ClientToken, first_of
     from trilith.serving.sharded.other_parts import OtherParts
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.part_client import PartClient
     from trilith.serving.sharded.version_rules import OneVersion
 
     rule = OneVersion(replica.version())
-    token, tls = OwnToken(first_of(config.tokens)), to_own_server(config.tls)
+    token, tls = ClientToken(first_of(config.tokens)), to_own_server(config.tls)
     return OtherParts(
         replica,
         [

@@ -58,10 +58,11 @@ def validate(
     """
     from trilith.cli.terminal.console import console
     from trilith.cluster.coordinator.recovery import check_plan
-    from trilith.job import load_job, resolve
+    from trilith.job import load_job
     from trilith.job.document import ErrorLocations
     from trilith.job.open_join import awaits_first_events
     from trilith.job.open_source import NoSource
+    from trilith.job.planner import resolve
     from trilith.job.resolve_streams import check_feedback_path
     from trilith.ps.store.resume import ResumeSpec
 
@@ -78,10 +79,10 @@ def validate(
         found = None
         if data and awaits_first_events(job):
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
-            for note in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
-                screen.print(f"  {note}", soft_wrap=True)
+            for record in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
+                screen.print(f"  {record}", soft_wrap=True)
         elif data:
-            from trilith.base import formatting as figures
+            from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
             from trilith.job.data_facts import data_facts
 
@@ -90,14 +91,14 @@ def validate(
             with console(stderr=True).status("checking the data", spinner="line"):
                 found = data_facts(opened)
             if isinstance(opened.source, StagedSource):
-                until = figures.instant(opened.source.until_us)
+                until = formatting.instant(opened.source.until_us)
                 screen.print(f"stages  history up to {until} UTC, then the live stream")
             _show_data(screen, found)
     if as_json:
         typer.echo(json.dumps(_as_object(fitted, found), indent=2))
     with exit_codes(str(job_file)):
-        if found is not None and found.refusal is not None:
-            raise found.refusal
+        if found is not None and found.rejection is not None:
+            raise found.rejection
 
 
 job_app.command()(reference)
@@ -123,7 +124,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.job.facts import (
         admin_facts,
         cluster_facts,
@@ -147,7 +148,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     line(
         plan.name,
         f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
-        f"{figures.seconds(serve.sync_interval_s)}",
+        f"{formatting.seconds(serve.sync_interval_s)}",
     )
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
@@ -171,7 +172,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         line(
             f"table {table.name}",
             f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes per row, "
-            f"{figures.size(table.bytes_per_million)} per million rows with the index",
+            f"{formatting.size(table.bytes_per_million)} per million rows with the index",
         )
         line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
     if plan.examples.named:
@@ -199,7 +200,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
 
 
 def _show_data(screen: Console, found: DataFacts) -> None:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
     def line(text: str) -> None:
         screen.print(text, soft_wrap=True)
@@ -211,29 +212,29 @@ def _show_data(screen: Console, found: DataFacts) -> None:
     total = "" if found.total is None or is_all else f" of {found.total:,}"
     how = ", all read" if is_all else " read, sampled across the data"
     line(
-        f"data  {figures.count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
+        f"data  {formatting.count(found.partitions, 'partition')}{of_them}; {found.records:,}{total} records"
         f"{how}"
     )
     if found.first_us is not None:
         line(
-            f"  from {figures.instant(found.first_us or 1)} to {figures.instant(found.last_us)} UTC"
+            f"  from {formatting.instant(found.first_us or 1)} to {formatting.instant(found.last_us)} UTC"
         )
     if found.examples:
         several = "" if found.examples == found.usable else f" {found.examples:,} examples,"
         if found.positives is None:
-            told = f"mean label {figures.amount(found.mean_label)}"
+            reported = f"mean label {formatting.amount(found.mean_label)}"
         else:
-            told = f"{found.positives / found.examples:.1%} positive"
-        line(f"  {found.usable:,} records are usable:{several} {told}")
+            reported = f"{found.positives / found.examples:.1%} positive"
+        line(f"  {found.usable:,} records are usable:{several} {reported}")
     else:
         line("  no record is usable")
     if found.retimed:
         line(
-            f"  {figures.count(found.retimed, 'event time')} far ahead of neighboring records: the "
+            f"  {formatting.count(found.retimed, 'event time')} far ahead of neighboring records: the "
             "previous record's time is used instead. If the files are unsorted, set source.order_by"
         )
-    for note in found.notes:
-        line(f"  {note}")
+    for record in found.notes:
+        line(f"  {record}")
     _show_columns(screen, found.columns)
     for one in found.reasons[:_REASONS_SHOWN]:
         mostly = "" if one.value is None else f", mostly {one.value!r}"
@@ -267,7 +268,7 @@ def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
 
     from trilith.job import facts
 
-    plan, refusal = fitted.plan, None if found is None else found.refusal
+    plan, rejection = fitted.plan, None if found is None else found.rejection
     return {
         "job": plan.name,
         "features": [asdict(one) for one in facts.feature_facts(plan)],
@@ -276,7 +277,7 @@ def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
         "dense": [asdict(one) for one in facts.dense_facts(plan)],
         "store": facts.store_facts(plan),
         "changes": list(fitted.changes),
-        "data": None if found is None else asdict(replace(found, refusal=None)),
-        "error": None if refusal is None else type(refusal).__name__,
-        "message": None if refusal is None else str(refusal),
+        "data": None if found is None else asdict(replace(found, rejection=None)),
+        "error": None if rejection is None else type(rejection).__name__,
+        "message": None if rejection is None else str(rejection),
     }

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinerProcess
 
 # The interval between progress lines.
-_TELL_EVERY_S = 10.0
+_REPORT_EVERY_S = 10.0
 
 
 def join(
@@ -61,12 +61,12 @@ def join(
         JoinerProcess(plan) as process,
     ):
         clock = SystemClock()
-        told_s = clock.monotonic_s()
+        reported_s = clock.monotonic_s()
 
         def tell() -> None:
-            nonlocal told_s
-            if not quiet and clock.monotonic_s() >= told_s + _TELL_EVERY_S:
-                told_s = clock.monotonic_s()
+            nonlocal reported_s
+            if not quiet and clock.monotonic_s() >= reported_s + _REPORT_EVERY_S:
+                reported_s = clock.monotonic_s()
                 typer.echo(_progress(process), err=True)
 
         process.run(signals.stop, tell)
@@ -76,7 +76,7 @@ def join(
 
 def _progress(process: JoinerProcess) -> str:
     counts = process.counts
-    told = {
+    reported = {
         "impressions": counts.impressions,
         "examples": counts.examples,
         "waiting": process.waiting,
@@ -90,4 +90,4 @@ def _progress(process: JoinerProcess) -> str:
         "without an impression": counts.actions_alone,
     }
     always = {"impressions", "examples", "waiting", "actions"}
-    return ", ".join(f"{n:,} {what}" for what, n in told.items() if n or what in always)
+    return ", ".join(f"{n:,} {what}" for what, n in reported.items() if n or what in always)

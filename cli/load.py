@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.client import PredictClient
     from trilith.tools.load.open_loop import LoadSettings, Recording
-    from trilith.tools.load.ramp import Step
+    from trilith.tools.load.ramp import RampStep
     from trilith.tools.load.synthetic import SyntheticRequests
 
 # Requests are built in advance, so that sending is cheap, and are then reused in a cycle.
@@ -174,7 +174,7 @@ def _measure(
     settings: LoadSettings,
     wanted: float | None,
     signals: StopOnSignal,
-) -> list[Step]:
+) -> list[RampStep]:
     """Run one load test, or a ramp of tests. A ramp omits a step that was interrupted."""
     from trilith.base.clock import SystemClock
     from trilith.cli.load_outcome import progress_of

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import typer
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cli.terminal.console import console
 from trilith.cluster.errors import RunError
 from trilith.tools.load.open_loop import OK
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.tools.load.open_loop import LoadSettings, Recording
-    from trilith.tools.load.ramp import Step
+    from trilith.tools.load.ramp import RampStep
     from trilith.tools.load.summary import LoadSummary
 
 # The time window that the progress line covers.
@@ -35,13 +35,13 @@ def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> s
     p99 = float(np.percentile(took_ms, 99)) if len(took_ms) else None
     failed = int(((statuses != OK) & (statuses != "")).sum())
     return (
-        f"{settings.rate_per_s:,.4g}/s for {figures.span(settings.duration_s)}, {figures.span(max(now_s, 0.0))} so far: "
+        f"{settings.rate_per_s:,.4g}/s for {formatting.span(settings.duration_s)}, {formatting.span(max(now_s, 0.0))} so far: "
         f"p99 {milliseconds(p99)}, {failed:,} failed"
     )
 
 
-def write_report(file: Path, step: Step, target: Sequence[str]) -> None:
-    title = f"{figures.count(step.load.requests, 'request')} to {', '.join(target)}"
+def write_report(file: Path, step: RampStep, target: Sequence[str]) -> None:
+    title = f"{formatting.count(step.load.requests, 'request')} to {', '.join(target)}"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(render_page(load_page(step.recording, step.load, title)), encoding="utf-8")
@@ -49,7 +49,9 @@ def write_report(file: Path, step: Step, target: Sequence[str]) -> None:
         raise RunError(f"{file} could not be written: {error.strerror}") from error
 
 
-def print_load(steps: Sequence[Step], chosen: Step, ramp: float | None, *, as_json: bool) -> None:
+def print_load(
+    steps: Sequence[RampStep], chosen: RampStep, ramp: float | None, *, as_json: bool
+) -> None:
     """Print the results of a load test. For a ramp, also print every step and the highest passing rate."""
     if as_json:
         found = chosen.load.as_json()
@@ -74,14 +76,14 @@ def print_load(steps: Sequence[Step], chosen: Step, ramp: float | None, *, as_js
         typer.echo(said, err=True)
 
 
-def _ramp_table(steps: Sequence[Step]) -> Any:
+def _ramp_table(steps: Sequence[RampStep]) -> Any:
     from rich.table import Table
 
     table = Table("requests/s", "in time", "p50", "p99", "")
     for column in table.columns[:4]:
         column.justify = "right"
     for one in sorted(steps, key=lambda each: each.rate_per_s):
-        share = one.load.answered / max(one.load.requests, 1)
+        share = one.load.responded / max(one.load.requests, 1)
         p50, p99 = (milliseconds(one.load.latency_ms.get(name)) for name in ("p50", "p99"))
         table.add_row(
             f"{one.rate_per_s:,.4g}", f"{share:.2%}", p50, p99, "holds" if one.holds else ""
@@ -96,17 +98,17 @@ def _table(load: LoadSummary) -> Any:
     table.add_column(style="dim")
     table.add_column(justify="right")
     table.add_row("requests", f"{load.requests:,}")
-    table.add_row("asked", figures.rate(load.asked_per_s))
-    table.add_row("answered", figures.rate(load.answered_per_s))
+    table.add_row("asked", formatting.rate(load.asked_per_s))
+    table.add_row("answered", formatting.rate(load.answered_per_s))
     for name, value in load.latency_ms.items():
         table.add_row(f"latency {name.replace('_', '.')}", milliseconds(value))
     table.add_row("failed", f"{sum(load.failed.values()):,}")
     for status, number in load.failed.items():
         table.add_row(f"  {status}", f"{number:,}")
     if load.epochs is not None:
-        table.add_row("age of the weights p50", figures.span(load.staleness_s["p50"]))
-        table.add_row("  max", figures.span(load.staleness_s["max"]))
-        table.add_row("newest trained event", figures.instant(load.newest_event_ts_us))
+        table.add_row("age of the weights p50", formatting.span(load.staleness_s["p50"]))
+        table.add_row("  max", formatting.span(load.staleness_s["max"]))
+        table.add_row("newest trained event", formatting.instant(load.newest_event_ts_us))
         table.add_row("model", ", ".join(load.models))
         table.add_row("epochs", "{:,} to {:,}".format(*load.epochs))
         table.add_row("unknown IDs per response", f"{load.unknown_ids:,.0f}")

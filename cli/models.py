@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from trilith.cli.admin.operating import operate
+from trilith.cli.admin.long_operations import operate
 from trilith.cli.admin.options import on_target, seconds_of
 from trilith.cli.admin.progress import progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
@@ -211,7 +211,7 @@ def _share_of(text: str) -> float:
 
 
 def _table(models: Sequence[ServedModel]) -> Table:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin.screen import share_text, table_of, trainer_text
 
     columns = ["share", "ready", "behind", "answers"]
@@ -230,7 +230,7 @@ def _table(models: Sequence[ServedModel]) -> Table:
             model.label,
             share_text(model.share),
             f"{model.ready} of {model.replicas}",
-            figures.seconds(behind),
+            formatting.seconds(behind),
             f"{model.answers:,}",
         ]
         if has_scores:

@@ -104,11 +104,11 @@ def shipped(
     numbers: Process counts, keyed by option name.
     """
     from trilith.cluster.fleet.ray.shipping import JobText
-    from trilith.job.resolve_runtime import Spread
+    from trilith.job.resolve_runtime import ProcessCounts
 
     return JobText.read(
         job_file,
-        spread=Spread(**numbers),
+        spread=ProcessCounts(**numbers),
         store=store,
         init_from=init_from,
         max_examples=max_examples,
@@ -117,7 +117,7 @@ def shipped(
     )
 
 
-def refuse_numbers(**numbers: object) -> None:
+def reject_numbers(**numbers: object) -> None:
     given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
     if given:
         raise typer.BadParameter(
@@ -125,7 +125,7 @@ def refuse_numbers(**numbers: object) -> None:
         )
 
 
-def train_there(
+def train_on_cluster(
     job: JobText,
     address: str,
     wanted: ResumeSpec,
@@ -151,17 +151,17 @@ def train_there(
 
         def tell(progress: RunProgress) -> None:
             reporter.progress(progress)
-            report.note(progress)
+            report.record(progress)
 
-        glance = run.follow(signals.stop, tell)
+        poll = run.follow(signals.stop, tell)
         if _detach_on_hangup(run, signals, plan):
             return signals.exit_code
         if not run.has_begun:
-            reporter.say(Routine(f"stopped by {signals.cause}, before training started"))
+            reporter.notify(Routine(f"stopped by {signals.cause}, before training started"))
             return signals.exit_code
-        failure = None if glance is None else glance.failure
+        failure = None if poll is None else poll.failure
         if signals.stop.is_set():
-            reporter.say(
+            reporter.notify(
                 Routine(f"stopped by {signals.cause}: finishing the batches in flight, and saving")
             )
         outcome = run.finish(digest=digest)
@@ -174,7 +174,7 @@ def train_there(
     return signals.exit_code
 
 
-def serve_there(
+def serve_on_cluster(
     job: JobText,
     address: str,
     wanted: ResumeSpec,
@@ -189,29 +189,31 @@ def serve_there(
 
     plan, shown = job.plan(source=False), {"plain": plain, "quiet": quiet, "show_logs": show_logs}
     with (
-        _outlasting_hangups(),
+        _ignoring_sighup(),
         _running(job, address, wanted, serves=True, replace=replace, **shown) as (
             run,
             reporter,
             signals,
         ),
     ):
-        _say_reach(plan, reporter)
+        _warn_if_loopback(plan, reporter)
         try:
-            glance = run.follow(signals.stop, reporter.progress, hold=True)
+            poll = run.follow(signals.stop, reporter.progress, hold=True)
             if _detach_on_hangup(run, signals, plan):
                 return
             if not run.has_begun:
-                reporter.say(Routine(f"stopped by {signals.cause}, before training started"))
+                reporter.notify(Routine(f"stopped by {signals.cause}, before training started"))
                 return
-            if glance is None or glance.result is None or not glance.result.is_handed_over:
+            if poll is None or poll.result is None or not poll.result.is_handed_over:
                 cause = f" by {signals.cause}" if signals.cause else ""
-                reporter.say(Routine(f"stopped{cause}: finishing requests in flight, and saving"))
+                reporter.notify(
+                    Routine(f"stopped{cause}: finishing requests in flight, and saving")
+                )
             outcome = run.finish()
         except ReplacedError as error:
-            reporter.say(str(error))
+            reporter.notify(str(error))
             return
-    _raise(None if glance is None else glance.failure, outcome)
+    _raise(None if poll is None else poll.failure, outcome)
 
 
 def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> bool:
@@ -223,7 +225,7 @@ def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> boo
 
 
 @contextmanager
-def _outlasting_hangups() -> Iterator[None]:
+def _ignoring_sighup() -> Iterator[None]:
     """Ignore SIGHUP while the job starts, until StopOnSignal handles it."""
     before = signal.getsignal(signal.SIGHUP)
     if before == signal.SIG_DFL:
@@ -257,7 +259,7 @@ def _running(
             job,
             address,
             wanted=wanted,
-            say=reporter.say,
+            notify=reporter.notify,
             step=reporter.step,
             show_logs=show_logs,
             replace=replace,
@@ -268,11 +270,11 @@ def _running(
         yield run, reporter, signals
 
 
-def _say_reach(plan: Plan, reporter: Reporter) -> None:
+def _warn_if_loopback(plan: Plan, reporter: Reporter) -> None:
     from trilith.base.rpc.addresses import is_loopback
 
     if plan.serve.replicas and is_loopback(plan.serve.host):
-        reporter.say(
+        reporter.notify(
             Routine(
                 "replicas listen on 127.0.0.1, so other machines cannot reach them; to allow that, set "
                 "serve.listen: 0.0.0.0:8500 and serve.tokens"

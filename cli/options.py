@@ -87,7 +87,7 @@ MaxExamples = Annotated[
     int | None,
     typer.Option(min=1, help="Stop after this many records of the stream.", show_default=False),
 ]
-FiguresFile = Annotated[
+MetricsFile = Annotated[
     Path | None,
     typer.Option(
         "--json",
@@ -98,7 +98,7 @@ FiguresFile = Annotated[
         writable=True,
     ),
 ]
-ServersToAsk = Annotated[
+ServerTargets = Annotated[
     list[str] | None,
     typer.Option(
         "--target",

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 from rich.table import Table
 from rich.text import Text
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cli.terminal.console import console
 from trilith.cluster.errors import RunError
 from trilith.cluster.verdict import (
     HEADINGS,
-    label_figures,
+    describe_freshness,
+    label_metrics,
     label_row,
     latest_half,
     verdict_on,
-    worth_of_freshness,
 )
 from trilith.cluster.worker_skew import WorkerSkew
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 _REASONS_SHOWN = 5
 # The metrics shown for regression labels.
-_NUMBER_FIGURES = (
+_NUMBER_METRICS = (
     ("progressive RMSE", "rmse"),
     ("  mean baseline", "rmse_of_guessing"),
     ("mean absolute error", "mae"),
@@ -63,7 +63,7 @@ def outcome(
         "calibration": totals.calibration,
         **({} if totals.errors is None else totals.to_dict()),
         **({} if ranking is None else ranking.to_dict()),
-        **({} if plain is None else {**plain.figures(), "recent_clicks": plain.rule}),
+        **({} if plain is None else {**plain.metrics(), "recent_clicks": plain.rule}),
         "rows": progress.rows,
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
@@ -86,14 +86,14 @@ def outcome(
             for window in windows
         ],
         "freshness": None if freshness is None else freshness.to_dict(),
-        "freshness_verdict": worth_of_freshness(freshness),
+        "freshness_verdict": describe_freshness(freshness),
         "latest_half": None if latest is None else latest.to_dict(),
         "groups": {
             column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
             for column in metrics.spec.group_by
         },
     }
-    labels = label_figures(metrics)
+    labels = label_metrics(metrics)
     if labels:
         found["labels"] = labels
     if digest is not None:
@@ -135,25 +135,25 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
         table.add_row("  from earlier runs", f"{found['examples_before']:,}")
-    table.add_row("time", figures.span(found["elapsed_s"]))
+    table.add_row("time", formatting.span(found["elapsed_s"]))
     table.add_row("examples/s", f"{found['examples_per_s']:,.0f}")
     if "rmse" in found:
-        for name, key in _NUMBER_FIGURES:
-            table.add_row(name, figures.amount(found[key]))
+        for name, key in _NUMBER_METRICS:
+            table.add_row(name, formatting.amount(found[key]))
     else:
-        table.add_row("progressive AUC", figures.metric(found["auc"]))
+        table.add_row("progressive AUC", formatting.metric(found["auc"]))
         _add_plain(table, found, "auc")
-        table.add_row("progressive log loss", figures.metric(found["log_loss"]))
-        table.add_row("  base-rate baseline", figures.metric(found["base_rate_log_loss"]))
-        table.add_row("normalized entropy", figures.metric(found["normalized_entropy"]))
-        table.add_row("calibration", figures.metric(found["calibration"]))
+        table.add_row("progressive log loss", formatting.metric(found["log_loss"]))
+        table.add_row("  base-rate baseline", formatting.metric(found["base_rate_log_loss"]))
+        table.add_row("normalized entropy", formatting.metric(found["normalized_entropy"]))
+        table.add_row("calibration", formatting.metric(found["calibration"]))
     if "impressions" in found:
         table.add_row("impressions", f"{found['impressions']:,}")
         table.add_row("  with a click", f"{found['impressions_clicked']:,}")
         table.add_row("  with mixed labels", f"{found['impressions_mixed']:,}")
         for name, value in found.items():
             if name in ("gauc", "mrr") or name.startswith("ndcg@"):
-                table.add_row(name.upper(), figures.metric(value))
+                table.add_row(name.upper(), formatting.metric(value))
                 _add_plain(table, found, name)
     table.add_row("rows", f"{found['rows']:,}")
     table.add_row("rows admitted", f"{found['rows_admitted']:,}")
@@ -185,7 +185,7 @@ def outcome_table(found: dict[str, Any]) -> Table:
 def _add_plain(table: Table, found: dict[str, Any], name: str) -> None:
     value = found.get(f"{name}_by_recent_clicks")
     if value is not None:
-        table.add_row(f"  by {found['recent_clicks']}", figures.metric(value))
+        table.add_row(f"  by {found['recent_clicks']}", formatting.metric(value))
 
 
 def group_tables(found: dict[str, Any]) -> list[Table]:
@@ -204,21 +204,21 @@ def group_tables(found: dict[str, Any]) -> list[Table]:
         of_numbers = "rmse" in found
         headings: tuple[str, ...] = ("click rate", "AUC", "log loss", "calibration")
         if of_numbers:
-            headings = tuple(name for name, _ in _NUMBER_FIGURES)
+            headings = tuple(name for name, _ in _NUMBER_METRICS)
         for heading in ("examples", *headings):
             table.add_column(heading.strip(), justify="right")
         for value, metrics in groups.items():
             if of_numbers:
-                own = (figures.amount(metrics[key]) for _, key in _NUMBER_FIGURES)
+                own = (formatting.amount(metrics[key]) for _, key in _NUMBER_METRICS)
                 table.add_row(value, f"{metrics['examples']:,}", *own)
                 continue
             table.add_row(
                 value,
                 f"{metrics['examples']:,}",
-                figures.metric(metrics["click_rate"], 3),
-                figures.metric(metrics["auc"]),
-                figures.metric(metrics["log_loss"]),
-                figures.metric(metrics["calibration"], 3),
+                formatting.metric(metrics["click_rate"], 3),
+                formatting.metric(metrics["auc"]),
+                formatting.metric(metrics["log_loss"]),
+                formatting.metric(metrics["calibration"], 3),
             )
         tables.append(table)
     return tables

@@ -89,14 +89,14 @@ def _predict(
     with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
         columns = {column.name: column for column in client.get_model().features}
         shared = merged(context, columns)
-        asked = [each for given in candidates for each in candidates_in(given, columns)]
-        answer = client.predict(shared, asked)
+        requested = [each for given in candidates for each in candidates_in(given, columns)]
+        respond = client.predict(shared, requested)
     if as_json:
-        typer.echo(json.dumps({"context": shared, **answer_json(asked, answer)}, indent=2))
+        typer.echo(json.dumps({"context": shared, **respond_json(requested, respond)}, indent=2))
         return
     screen = console()
-    screen.print(answer_table(asked, answer))
-    screen.print(_footnote(answer), style="dim")
+    screen.print(respond_table(requested, respond))
+    screen.print(_footnote(respond), style="dim")
 
 
 def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
@@ -147,35 +147,37 @@ def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, Featur
     return values
 
 
-def answer_json(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> dict[str, Any]:
+def respond_json(
+    requested: Sequence[Mapping[str, FeatureValue]], respond: Prediction
+) -> dict[str, Any]:
     return {
-        "probabilities": [float(p) for p in answer.probabilities],
-        **({"labels": {n: s.tolist() for n, s in answer.heads.items()}} if answer.heads else {}),
-        "candidates": [dict(candidate) for candidate in asked],
-        "model": answer.version.model,
-        "epochs": [shard.epoch for shard in answer.version.shards],
-        "staleness_s": answer.staleness_s,
-        "newest_event_ts_us": answer.version.newest_event_ts_us,
-        "unknown_fids": dict(answer.unknown_fids),
+        "probabilities": [float(p) for p in respond.probabilities],
+        **({"labels": {n: s.tolist() for n, s in respond.heads.items()}} if respond.heads else {}),
+        "candidates": [dict(candidate) for candidate in requested],
+        "model": respond.version.model,
+        "epochs": [shard.epoch for shard in respond.version.shards],
+        "staleness_s": respond.staleness_s,
+        "newest_event_ts_us": respond.version.newest_event_ts_us,
+        "unknown_fids": dict(respond.unknown_fids),
     }
 
 
-def answer_table(asked: Sequence[Mapping[str, FeatureValue]], answer: Prediction) -> Any:
+def respond_table(requested: Sequence[Mapping[str, FeatureValue]], respond: Prediction) -> Any:
     from rich.table import Table
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
-    names = list(dict.fromkeys(name for candidate in asked for name in candidate))
+    names = list(dict.fromkeys(name for candidate in requested for name in candidate))
     table = Table(*names)
-    several = answer.heads
+    several = respond.heads
     answers = several or {
-        "prediction" if answer.of_numbers else "probability": answer.probabilities
+        "prediction" if respond.of_numbers else "probability": respond.probabilities
     }
     for name in answers:
         table.add_column(name, justify="right")
-    written = figures.amount if several or answer.of_numbers else figures.metric
+    written = formatting.amount if several or respond.of_numbers else formatting.metric
     scores = zip(*(each.tolist() for each in answers.values()), strict=True)
-    for candidate, own in zip(asked, scores, strict=True):
+    for candidate, own in zip(requested, scores, strict=True):
         table.add_row(*(shown(candidate.get(name)) for name in names), *map(written, own))
     return table
 
@@ -186,18 +188,18 @@ def shown(value: FeatureValue) -> str:
     return "|".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def _footnote(answer: Prediction) -> str:
-    epochs = ", ".join(str(shard.epoch) for shard in answer.version.shards)
-    unknown = sum(answer.unknown_fids.values())
+def _footnote(respond: Prediction) -> str:
+    epochs = ", ".join(str(shard.epoch) for shard in respond.version.shards)
+    unknown = sum(respond.unknown_fids.values())
     return (
-        f"{answer.version.model}, epoch {epochs}, {freshness(answer.version, answer.staleness_s)}, "
+        f"{respond.version.model}, epoch {epochs}, {freshness(respond.version, respond.staleness_s)}, "
         f"{unknown} unknown ID(s)"
     )
 
 
 def freshness(version: ModelVersion, staleness_s: float) -> str:
     """Describe the age of a model's weights and the newest event that it was trained on."""
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
-    newest = figures.instant(version.newest_event_ts_us)
-    return f"weights {figures.span(staleness_s)} old, events up to {newest}"
+    newest = formatting.instant(version.newest_event_ts_us)
+    return f"weights {formatting.span(staleness_s)} old, events up to {newest}"

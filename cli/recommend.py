@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import exit_codes
-from trilith.cli.predict import Targets, answer_json, answer_table, freshness, merged
+from trilith.cli.predict import Targets, freshness, merged, respond_json, respond_table
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def recommend(
       trilith recommend -t 127.0.0.1:8500 -x user_id=42 -k 3 -w "brand=acme|zeta" -w "price<=20"
       trilith recommend -t a:8500 -t b:8500 -x user_id=42 --exclude lamp --json
     """
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.terminal.console import console
     from trilith.serving.client import PredictClient
 
@@ -72,27 +72,27 @@ def recommend(
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
         shared = merged(context or [], {one.name: one for one in client.get_model().features})
-        answer = client.recommend(
+        respond = client.recommend(
             shared, top, where=filters, exclude=exclude, include_had=include_had
         )
     if as_json:
         found = {
             "context": shared,
-            "items": answer.items,
-            "among": answer.among,
-            **answer_json([], answer),
+            "items": respond.items,
+            "among": respond.among,
+            **respond_json([], respond),
         }
         del found["candidates"]
         typer.echo(json.dumps(found, indent=2))
         return
     screen = console()
     screen.print(
-        answer_table([{"item": item} for item in answer.items], answer)
-        if answer.items
+        respond_table([{"item": item} for item in respond.items], respond)
+        if respond.items
         else "no items match"
     )
     screen.print(
-        f"of {figures.count(answer.among, 'item')}; {freshness(answer.version, answer.staleness_s)}",
+        f"of {formatting.count(respond.among, 'item')}; {freshness(respond.version, respond.staleness_s)}",
         style="dim",
     )
 

@@ -12,7 +12,7 @@ import typer
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.job.reference import Key, Part
+    from trilith.job.reference import ReferenceKey, ReferenceSection
 
 # Placeholders in key paths, and patterns for the optional names that users may type instead.
 _NAMES = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
@@ -53,7 +53,7 @@ def reference(
     typer.echo("\n".join(lines))
 
 
-def _found(parts: Sequence[Part], wanted: str) -> Iterator[str]:
+def _found(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
     for part in parts:
         if _is_at(part.place, wanted):
             yield from _part(part)
@@ -72,7 +72,7 @@ def _found(parts: Sequence[Part], wanted: str) -> Iterator[str]:
         yield from _key(part, kinds, key, _shown(_within(part, key)))
 
 
-def _part(part: Part) -> Iterator[str]:
+def _part(part: ReferenceSection) -> Iterator[str]:
     yield from [_shown(part.place)] if part.place else []
     yield from _wrapped(part.description)
     for kind, what in part.kinds.items():
@@ -83,7 +83,9 @@ def _part(part: Part) -> Iterator[str]:
             yield from _key(part, kinds, key, key.name)
 
 
-def _key(part: Part, kinds: Sequence[str], key: Key, name: str) -> Iterator[str]:
+def _key(
+    part: ReferenceSection, kinds: Sequence[str], key: ReferenceKey, name: str
+) -> Iterator[str]:
     default = "required" if key.default is None else f"default {key.default}"
     yield f"{name}  ({key.type}; {default})"
     yield from _wrapped(key.description, "  ")
@@ -94,7 +96,7 @@ def _key(part: Part, kinds: Sequence[str], key: Key, name: str) -> Iterator[str]
         yield f"  Its keys: trilith job reference {_shown(key.keys_at)}"
 
 
-def _within(part: Part, key: Key) -> str:
+def _within(part: ReferenceSection, key: ReferenceKey) -> str:
     return f"{part.place}.{key.name}".lstrip(".")
 
 

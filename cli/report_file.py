@@ -34,23 +34,23 @@ NoReport = Annotated[
 class ReportFile:
     """Records a run's progress and writes its HTML report."""
 
-    def __init__(self, job_file: Path, asked: Path | None, *, none: bool = False) -> None:
+    def __init__(self, job_file: Path, requested: Path | None, *, none: bool = False) -> None:
         """Prepare the report. Raises JobFileError.
 
-        asked: The report's path. If None, use runs/JOB/report.html if that is writable.
-        none: Write no report unless `asked` is given.
+        requested: The report's path. If None, use runs/JOB/report.html if that is writable.
+        none: Write no report unless `requested` is given.
         """
         from trilith.job import load_job
         from trilith.tools.report import RunHistory
 
-        self._is_wanted = asked is not None or not none
-        self._asked = asked
+        self._is_wanted = requested is not None or not none
+        self._requested = requested
         # Read the job file now, because it may change during the run.
         self._document = load_job(job_file).document if self._is_wanted else None
         self._history = RunHistory()
 
-    def note(self, progress: RunProgress) -> None:
-        self._history.note(progress)
+    def record(self, progress: RunProgress) -> None:
+        self._history.record(progress)
 
     def write(
         self, plan: Plan, progress: RunProgress, metrics: ProgressiveMetrics, found: dict[str, Any]
@@ -74,23 +74,23 @@ class ReportFile:
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
         page = run_page(run, found)
-        write_page(page, self._asked, Path("runs", plan.name, "report.html"))
+        write_page(page, self._requested, Path("runs", plan.name, "report.html"))
 
 
-def write_page(page: Page, asked: Path | None, usual: Path) -> None:
-    """Write a report to `asked`, or else to `usual`, and print its path.
+def write_page(page: Page, requested: Path | None, usual: Path) -> None:
+    """Write a report to `requested`, or else to `usual`, and print its path.
 
-    Raises RunError if `asked` is not writable. If `usual` is not writable, only prints a warning.
+    Raises RunError if `requested` is not writable. If `usual` is not writable, only prints a warning.
     """
     from trilith.tools.report import render_page
 
-    file = asked or usual
+    file = requested or usual
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(render_page(page), encoding="utf-8")
     except OSError as error:
         problem = f"{file} could not be written: {error.strerror}"
-        if asked is not None:
+        if requested is not None:
             raise RunError(problem) from error
         typer.echo(f"no report: {problem}; --report FILE puts it elsewhere", err=True)
     else:

@@ -18,7 +18,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
@@ -40,9 +40,9 @@ _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
 class Reporter(Protocol):
-    """Prints a run's progress. Only say() is thread-safe; call the other methods from the run's thread."""
+    """Prints a run's progress. Only notify() is thread-safe; call the other methods from the run's thread."""
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         """Print a permanent message, such as an address or an operator's action."""
         ...
 
@@ -83,7 +83,7 @@ class QuietReporter:
     def __init__(self, console: Console) -> None:
         self._console = console
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         if not isinstance(message, Routine):
             self._console.print(message, soft_wrap=True)
 
@@ -102,11 +102,11 @@ class LineReporter:
         self._next_s = 0.0
         self._state = _TRAINING
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         self._console.print(message, soft_wrap=True)
 
     def step(self, message: str) -> None:
-        self.say(f"{message} …")
+        self.notify(f"{message} …")
 
     def progress(self, progress: RunProgress) -> None:
         """Print a line if one is due, or if elapsed time went backward because of a new coordinator."""
@@ -116,7 +116,7 @@ class LineReporter:
         is_due = went_back or progress.elapsed_s >= self._next_s
         if self._state != before or (is_due and progress.state == _TRAINING):
             self._next_s = progress.elapsed_s + _LINE_EVERY_S
-            self.say(progress_line(progress))
+            self.notify(progress_line(progress))
 
 
 class PanelReporter:
@@ -124,7 +124,7 @@ class PanelReporter:
         self._name = name
         self._live = live
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         self._live.console.print(message, soft_wrap=True)
 
     def step(self, message: str) -> None:
@@ -142,7 +142,7 @@ class JsonReporter:
         self._due_s = 0.0
         self._state = ""
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         self._write(str(message))
 
     def step(self, message: str) -> None:
@@ -164,18 +164,18 @@ class JsonReporter:
 def progress_line(progress: RunProgress) -> str:
     parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
     if progress.state == _TRAINING:
-        parts.append(figures.rate(progress.examples_per_s))
+        parts.append(formatting.rate(progress.examples_per_s))
     if progress.rmse is not None:
-        parts.append(f"rmse {figures.amount(progress.rmse)}")
+        parts.append(f"rmse {formatting.amount(progress.rmse)}")
     else:
-        parts.append(f"auc {figures.metric(progress.auc)}")
-        parts.append(f"log loss {figures.metric(progress.log_loss)}")
+        parts.append(f"auc {formatting.metric(progress.auc)}")
+        parts.append(f"log loss {formatting.metric(progress.log_loss)}")
     parts += [
-        *(f"{name} {figures.metric(value)}" for name, value in progress.ranking.items()),
+        *(f"{name} {formatting.metric(value)}" for name, value in progress.ranking.items()),
         f"rows {progress.rows:,} (+{progress.rows_admitted:,} -{progress.rows_expired:,})",
     ]
     if progress.staleness_p99_s is not None:
-        parts.append(f"staleness p99 {figures.seconds(progress.staleness_p99_s)}")
+        parts.append(f"staleness p99 {formatting.seconds(progress.staleness_p99_s)}")
     parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
     if progress.store is not None:
         parts.append(f"store {_store(progress)}")
@@ -197,22 +197,22 @@ def progress_line(progress: RunProgress) -> str:
 def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     stream = {
         "examples": f"{progress.examples:,}",
-        "rate": figures.rate(progress.examples_per_s),
-        "time": figures.span(progress.elapsed_s),
-        "event time": figures.instant(progress.event_ts_us),
+        "rate": formatting.rate(progress.examples_per_s),
+        "time": formatting.span(progress.elapsed_s),
+        "event time": formatting.instant(progress.event_ts_us),
     }
     if progress.staleness_p99_s is not None:
-        median, late = map(figures.seconds, (progress.staleness_p50_s, progress.staleness_p99_s))
+        median, late = map(formatting.seconds, (progress.staleness_p50_s, progress.staleness_p99_s))
         stream["staleness"] = f"{median}, p99 {late}"
     quality = {
-        "AUC": figures.metric(progress.auc),
-        "log loss": figures.metric(progress.log_loss),
-        "calibration": figures.metric(progress.calibration, 3),
-        "window AUC": figures.metric(progress.window_auc),
-        **{each.upper(): figures.metric(value) for each, value in progress.ranking.items()},
+        "AUC": formatting.metric(progress.auc),
+        "log loss": formatting.metric(progress.log_loss),
+        "calibration": formatting.metric(progress.calibration, 3),
+        "window AUC": formatting.metric(progress.window_auc),
+        **{each.upper(): formatting.metric(value) for each, value in progress.ranking.items()},
     }
     if progress.rmse is not None:
-        quality = {"RMSE": figures.amount(progress.rmse)}
+        quality = {"RMSE": formatting.amount(progress.rmse)}
     model = {
         "rows": f"{progress.rows:,}",
         "admitted": f"{progress.rows_admitted:,}",

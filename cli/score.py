@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from trilith.cli.exit_codes import Exit, exit_codes
-from trilith.cli.options import Checkpoint, JobFile, ServersToAsk, StoreToRead
+from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.base.clock import Clock
-    from trilith.job import Job
+    from trilith.job import LoadedJob
     from trilith.job.plan import Plan
     from trilith.model.assemble import ExampleSpec
     from trilith.serving.prediction import Prediction
@@ -61,7 +61,7 @@ def score(
     ] = None,
     store: StoreToRead = None,
     epoch: Checkpoint = None,
-    target: ServersToAsk = None,
+    target: ServerTargets = None,
     kind: Annotated[
         str | None,
         typer.Option(
@@ -98,7 +98,7 @@ def score(
         job = load_job(job_file)
         with _at_a_path(file) as path:
             counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
-    _tell(out, counts, last, as_json=as_json)
+    _print_summary(out, counts, last, as_json=as_json)
     if counts.records and not counts.predictions:
         typer.echo(f"{file}: no record could be scored", err=True)
         raise typer.Exit(Exit.UNUSABLE)
@@ -142,7 +142,7 @@ def _at_a_path(file: str) -> Iterator[str]:
 
 
 def _score(
-    job: Job,
+    job: LoadedJob,
     path: str,
     out: str,
     keep: list[str],
@@ -154,9 +154,9 @@ def _score(
 ) -> tuple[ScoreCounts, Prediction | None]:
     from trilith.base.clock import SystemClock
     from trilith.cli.terminal.console import console
-    from trilith.job import resolve
     from trilith.job.open_file import FileOfJob
     from trilith.job.open_source import NoSource
+    from trilith.job.planner import resolve
     from trilith.tools.scoring.prediction_file import prediction_file
     from trilith.tools.scoring.records import ExampleReader
     from trilith.tools.scoring.score import REJECTED, columns_of, score_records
@@ -216,8 +216,10 @@ def _scorer(
     yield StoredScorer(model.predictor(clock)), model.plan.examples
 
 
-def _tell(out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool) -> None:
-    from trilith.base import formatting as figures
+def _print_summary(
+    out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool
+) -> None:
+    from trilith.base import formatting
     from trilith.cli.predict import freshness
 
     if as_json:
@@ -238,8 +240,8 @@ def _tell(out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bo
         fresh = freshness(last.version, last.staleness_s)
         of_model = f"; {last.version.model}, epoch {epochs}, {fresh}"
     typer.echo(
-        f"{out}: {figures.count(counts.predictions, 'prediction')} of "
-        f"{figures.count(counts.records, 'record')}{of_model}",
+        f"{out}: {formatting.count(counts.predictions, 'prediction')} of "
+        f"{formatting.count(counts.records, 'record')}{of_model}",
         err=True,
     )
     for reason, n in counts.rejected.most_common(_REASONS_SHOWN):

@@ -17,8 +17,8 @@ from trilith.cli.on_cluster import (
     ShowLogs,
     Standbys,
     Workers,
-    refuse_numbers,
-    serve_there,
+    reject_numbers,
+    serve_on_cluster,
     shipped,
 )
 from trilith.cli.options import (
@@ -32,7 +32,7 @@ from trilith.cli.options import (
     Reset,
     Store,
 )
-from trilith.cli.running import go_on_from, planned, served_job
+from trilith.cli.run_setup import planned, resume_spec, served_job
 
 
 def serve(
@@ -116,7 +116,7 @@ def serve(
             "process"
         )
     if cluster is None:
-        refuse_numbers(**numbers, show_logs=show_logs)
+        reject_numbers(**numbers, show_logs=show_logs)
     elif http is not None or wait:
         raise typer.BadParameter(
             "--http and --wait do not work with --cluster; set serve.http in the job file, and deploy "
@@ -134,7 +134,7 @@ def serve(
             "--keep-going": keep_going,
             "--wait": wait,
         }
-        _refuse_with_frozen(**training, **{"--cluster": cluster})
+        _reject_with_frozen(**training, **{"--cluster": cluster})
         with exit_codes(str(job_file)):
             serve_frozen(
                 job_file, store, dataclasses.replace(options, http=http), plain=plain, quiet=quiet
@@ -146,7 +146,7 @@ def serve(
         if cluster is not None:
             from trilith.ps.store.resume import ResumeSpec
 
-            serve_there(
+            serve_on_cluster(
                 shipped(
                     job_file,
                     numbers,
@@ -169,15 +169,15 @@ def serve(
             plan = planned(
                 job, store=store, init_from=init_from, keep_going=keep_going, follow=True
             )
-            from trilith.cli.serving import serve_here
+            from trilith.cli.serve_local import serve_locally
 
-            wanted = go_on_from(plan, from_epoch, reset)
-            serve_here(plan, wanted, wait=wait, plain=plain, quiet=quiet)
+            wanted = resume_spec(plan, from_epoch, reset)
+            serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
         if not quiet:
             typer.echo(f"{plan.name}: stopped", err=True)
 
 
-def _refuse_with_frozen(**given: object) -> None:
+def _reject_with_frozen(**given: object) -> None:
     wrong = [name for name, value in given.items() if value]
     if wrong:
         raise typer.BadParameter(

@@ -14,24 +14,24 @@ from trilith.cli.on_cluster import (
     ShowLogs,
     Standbys,
     Workers,
-    refuse_numbers,
+    reject_numbers,
     shipped,
-    train_there,
+    train_on_cluster,
 )
 from trilith.cli.options import (
-    FiguresFile,
     FromEpoch,
     InitFrom,
     JobFile,
     KeepGoing,
     MaxExamples,
+    MetricsFile,
     Plain,
     Quiet,
     Reset,
     Store,
 )
 from trilith.cli.report_file import NoReport, Report, ReportFile
-from trilith.cli.running import go_on_from, planned
+from trilith.cli.run_setup import planned, resume_spec
 
 if TYPE_CHECKING:
     import threading
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 def train(
     job_file: JobFile,
     max_examples: MaxExamples = None,
-    json_file: FiguresFile = None,
+    json_file: MetricsFile = None,
     report: Report = None,
     no_report: NoReport = False,
     digest: Annotated[
@@ -94,12 +94,12 @@ def train(
     """
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None:
-        refuse_numbers(**numbers, show_logs=show_logs)
+        reject_numbers(**numbers, show_logs=show_logs)
     with exit_codes(str(job_file)):
         if cluster is not None:
             from trilith.ps.store.resume import ResumeSpec
 
-            code = train_there(
+            code = train_on_cluster(
                 shipped(
                     job_file,
                     numbers,
@@ -125,7 +125,7 @@ def train(
             init_from=init_from,
             keep_going=keep_going,
         )
-        wanted = go_on_from(plan, from_epoch, reset)
+        wanted = resume_spec(plan, from_epoch, reset)
         written = ReportFile(job_file, report, none=no_report)
         code = _train(plan, wanted, json_file, written, digest=digest, plain=plain, quiet=quiet)
     raise typer.Exit(code)
@@ -144,27 +144,32 @@ def _train(
     from trilith.base.units import Routine
     from trilith.cli.outcome import outcome, show_outcome
     from trilith.cli.reporter import reporting
-    from trilith.cli.running import ending_at_once, local_run, started
+    from trilith.cli.run_setup import exit_if_compiling, local_run, started
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
 
     with StopOnSignal() as signals:
         with (
-            ending_at_once(plan.name, signals, is_done=False),
+            exit_if_compiling(plan.name, signals, is_done=False),
             reporting(plan.name, plain=plain, quiet=quiet) as reporter,
             started(
                 local_run(
-                    plan, reporter, wanted, serve=False, stop=signals.stop, on_progress=report.note
+                    plan,
+                    reporter,
+                    wanted,
+                    serve=False,
+                    stop=signals.stop,
+                    on_progress=report.record,
                 ),
                 reporter,
             ) as run,
         ):
             saved_before = run.progress().saved_epoch
-            progress, failure = _learn(run, signals.stop)
+            progress, failure = _run_to_end(run, signals.stop)
             if progress.stopped:
-                reporter.say(Routine(f"stopped by {signals.cause}"))
+                reporter.notify(Routine(f"stopped by {signals.cause}"))
             elif failure is None and plan.train.max_examples is None and _may_grow(plan.source):
-                reporter.say(
+                reporter.notify(
                     Routine(
                         "there are no more records yet; set source.follow: true to wait for new ones"
                     )
@@ -192,7 +197,7 @@ def _may_grow(source: Source) -> bool:
     return isinstance(source, LiveSource) and not source.is_live
 
 
-def _learn(
+def _run_to_end(
     run: LocalRun, stop: threading.Event
 ) -> tuple[RunProgress, SourceError | UnusableDataError | UnsavedError | None]:
     """Train, and return the progress with any source or store error, so results can still be shown."""

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
     from trilith.cli.reporter import Reporter
     from trilith.job.document import KeyPath
-    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.learner_server import LearnerServer
-    from trilith.tools.compare.tuning import Trial
+    from trilith.tools.compare.tuning import SearchTrial
 
 _SHOWN = 10
 
@@ -113,7 +113,7 @@ def tune(
                     ),
                     SystemClock(),
                     seed=seed,
-                    on_round=partial(_tell, reporter),
+                    on_round=partial(_report, reporter),
                 )
             if found:
                 _show(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
@@ -155,41 +155,41 @@ def _compare(
     server: LearnerServer | None,
     max_examples: int | None,
     keep_going: bool,
-) -> Sequence[Contender] | None:
+) -> Sequence[TrialResult] | None:
     from trilith.cli.compare import side_by_side
-    from trilith.tools.compare.contenders import Contending, name_of, settings_of
+    from trilith.tools.compare.configurations import JobVariant, name_of, settings_of
 
     chosen = []
     for changes in tried:
-        told = {path: value for path, value in changes.items() if path not in fixed}
-        chosen.append(Contending(job_file, name_of(told) or "the job as it is", changes))
+        reported = {path: value for path, value in changes.items() if path not in fixed}
+        chosen.append(JobVariant(job_file, name_of(reported) or "the job as it is", changes))
     settings = settings_of(chosen, max_examples=max_examples, keep_going=keep_going)
-    contenders = side_by_side(settings, reporter, stop, server, keep_all=False)
+    trials = side_by_side(settings, reporter, stop, server, keep_all=False)
     if stop.is_set():
         return None
-    if all(one.error is not None for one in contenders):
-        raise contenders[0].error or RuntimeError
-    return contenders
+    if all(one.error is not None for one in trials):
+        raise trials[0].error or RuntimeError
+    return trials
 
 
-def _tell(reporter: Reporter, found: Sequence[Trial]) -> None:
+def _report(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
     best = found[0]
-    reporter.say(
-        f"{len(found)} settings tried; the best so far: {best.contender.name} ({best.loss:.4f})"
+    reporter.notify(
+        f"{len(found)} settings tried; the best so far: {best.trial.name} ({best.loss:.4f})"
     )
 
 
-def _show(found: Sequence[Trial], title: str) -> None:
+def _show(found: Sequence[SearchTrial], title: str) -> None:
     from trilith.cli.compare import show
     from trilith.tools.compare.findings import findings
 
-    whole = [trial.contender for trial in found if trial.contender.stopped_with is None]
+    whole = [trial.trial for trial in found if trial.trial.stopped_with is None]
     compared = findings(whole[:_SHOWN])
     if compared is not None:
         show(title, whole, compared)
 
 
-def _write(job_file: Path, target: Path, found: Sequence[Trial]) -> None:
+def _write(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
     from trilith.cluster.errors import RunError
     from trilith.job import load_job
     from trilith.tools.compare.job_text import text_with

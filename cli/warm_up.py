@@ -13,10 +13,10 @@ import typer
 
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import Plain, Quiet
-from trilith.cli.running import ending_at_once, unless_stopped
+from trilith.cli.run_setup import exit_if_compiling, unless_stopped
 
 if TYPE_CHECKING:
-    from trilith.base.jit.kernel_folder import Filling
+    from trilith.base.jit.kernel_folder import WritableKernelFolder
     from trilith.cli.reporter import Reporter
 
 _NAME = "warm-up"
@@ -80,18 +80,18 @@ def warm_up(
     with (
         exit_codes(_NAME, as_json=as_json),
         StopOnSignal() as signals,
-        ending_at_once(_NAME, signals, is_done=False),
+        exit_if_compiling(_NAME, signals, is_done=False),
         reporting(_NAME, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):
         folder = None if out is None else _filling(out, stack, native=native)
         unless_stopped(lambda: _compile(job_file, folder, reporter), signals.stop)
-        _tell(folder, clock.monotonic_s() - began_s, as_json=as_json)
+        _report(folder, clock.monotonic_s() - began_s, as_json=as_json)
 
 
-def _filling(out: Path, stack: ExitStack, *, native: bool) -> Filling:
+def _filling(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFolder:
     """Prepare the output folder and set numba's target CPU. Call this before importing numba."""
-    from trilith.base.jit.kernel_folder import Filling, fill
+    from trilith.base.jit.kernel_folder import WritableKernelFolder, fill
     from trilith.base.jit.kernel_target import native_target, portable_target
 
     target = native_target() if native else portable_target()
@@ -107,15 +107,17 @@ def _filling(out: Path, stack: ExitStack, *, native: bool) -> Filling:
             # Keep the portable code out of the regular cache.
             NUMBA_CACHE_DIR=stack.enter_context(TemporaryDirectory(prefix="trilith-")),
         )
-    folder = Filling(out.absolute(), target)
+    folder = WritableKernelFolder(out.absolute(), target)
     fill(folder)
     return folder
 
 
-def _compile(job_file: Path | None, folder: Filling | None, reporter: Reporter) -> None:
+def _compile(
+    job_file: Path | None, folder: WritableKernelFolder | None, reporter: Reporter
+) -> None:
     from trilith.base.clock import SystemClock
     from trilith.job.ahead.compiling import compile_ahead
-    from trilith.job.ahead.job_alone import plan_alone
+    from trilith.job.ahead.standalone_plan import standalone_plan_of
 
     clock, due_s = SystemClock(), 0.0
 
@@ -127,14 +129,14 @@ def _compile(job_file: Path | None, folder: Filling | None, reporter: Reporter) 
             due_s = clock.monotonic_s() + _STEP_EVERY_S
             reporter.step(message)
 
-    compile_ahead(None if job_file is None else plan_alone(job_file), step)
+    compile_ahead(None if job_file is None else standalone_plan_of(job_file), step)
     if folder is not None:
         folder.save()
 
 
-def _tell(folder: Filling | None, took_s: float, *, as_json: bool) -> None:
+def _report(folder: WritableKernelFolder | None, took_s: float, *, as_json: bool) -> None:
     found: dict[str, object] = dict.fromkeys(("folder", "target", "kernels", "added", "bytes"))
-    told = f"kernels are in this machine's cache, after {took_s:.0f} s"
+    reported = f"kernels are in this machine's cache, after {took_s:.0f} s"
     if folder is not None:
         files = folder.files()
         size = sum(file.stat().st_size for file in files)
@@ -145,8 +147,8 @@ def _tell(folder: Filling | None, took_s: float, *, as_json: bool) -> None:
             added=folder.added,
             bytes=size,
         )
-        told = (
+        reported = (
             f"{len(files)} kernels for {folder.target.cpu} ({folder.added} new, {size / 1e6:.1f} MB) after {took_s:.0f} s; "
             f"set TRILITH_KERNELS={folder.path}"
         )
-    typer.echo(json.dumps({**found, "took_s": round(took_s, 3)}) if as_json else told)
+    typer.echo(json.dumps({**found, "took_s": round(took_s, 3)}) if as_json else reported)

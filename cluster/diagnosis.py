@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def underperformance(
     # If there are too few windows, as in a stream without event times, use the total.
     found = together(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
-    share = found.share_of_guessing
+    share = found.share_of_baseline
     if found.examples < _LEAST_EXAMPLES or share is None or share <= 1:
         return None
     return Underperformance(
@@ -58,7 +58,7 @@ def _likely_cause(
     train = plan.train
     if skew.event_time_spread_s > _LARGE_SPREAD_S and (train.max_drift_s or skew.batches_behind):
         return (
-            f"the workers are {figures.span(skew.event_time_spread_s)} apart in event time; "
+            f"the workers are {formatting.span(skew.event_time_spread_s)} apart in event time; "
             "lower train.max_drift, or look for a worker that hangs"
         )
     in_flight = train.batch_size * skew.gradient_delay

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.base.units import format_duration
 from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.metrics.summary import together
@@ -52,33 +52,33 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
     """Compare a model with the baseline, in total and over the latest half of the examples if known."""
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
-    if total.share_of_guessing is None:
+    if total.share_of_baseline is None:
         label = "positive" if total.positives else "negative"
         if total.errors is not None:
             label = f"{total.click_rate:g}"
         return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
-    now = latest if latest is not None and latest.share_of_guessing is not None else total
-    is_good, was_good = _beats_guessing(now), _beats_guessing(total)
-    guessing = "the base-rate baseline" if total.errors is None else "the mean baseline"
+    now = latest if latest is not None and latest.share_of_baseline is not None else total
+    is_good, was_good = _beats_baseline(now), _beats_baseline(total)
+    baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
     if is_good and not was_good:
         text = (
-            f"Worse than {guessing} in total ({_compared(total)}), better over the latest half "
+            f"Worse than {baseline} in total ({_compared(total)}), better over the latest half "
             f"({_compared(now)})."
         )
         return Verdict(None, text + _calibration(now, total))
     if was_good and not is_good:
         text = (
-            f"WORSE THAN {guessing.upper()} over the latest half ({_compared(now)}), better in total "
+            f"WORSE THAN {baseline.upper()} over the latest half ({_compared(now)}), better in total "
             f"({_compared(total)})."
         )
         return Verdict(False, text + _calibration(now, total))
     if is_good:
         return Verdict(
-            True, f"Better than {guessing}: {_compared(total)}.{_calibration(now, total)}"
+            True, f"Better than {baseline}: {_compared(total)}.{_calibration(now, total)}"
         )
     rate = total.click_rate or 0.0
     guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
-    text = f"WORSE THAN {guessing.upper()}: {_compared(total)} for always predicting {guess}."
+    text = f"WORSE THAN {baseline.upper()}: {_compared(total)} for always predicting {guess}."
     return Verdict(False, text + _calibration(now, total))
 
 
@@ -107,7 +107,7 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
     )
 
 
-def worth_of_freshness(freshness: Freshness | None) -> str | None:
+def describe_freshness(freshness: Freshness | None) -> str | None:
     """Describe the gain from online training in a sentence, or return None if there are too few examples."""
     if freshness is None or freshness.live.examples < _LEAST_COMPARED or freshness.gain is None:
         return None
@@ -120,14 +120,14 @@ def worth_of_freshness(freshness: Freshness | None) -> str | None:
     )
 
 
-def _beats_guessing(metrics: MetricSummary) -> bool:
-    return metrics.share_of_guessing is not None and metrics.share_of_guessing < 1.0
+def _beats_baseline(metrics: MetricSummary) -> bool:
+    return metrics.share_of_baseline is not None and metrics.share_of_baseline < 1.0
 
 
 def _compared(metrics: MetricSummary) -> str:
     if metrics.errors is not None and metrics.click_rate is not None:
-        guessing = metrics.errors.of_guessing(metrics.click_rate)
-        return f"root mean squared error {metrics.errors.rmse:.4g} against {guessing:.4g}"
+        baseline = metrics.errors.of_baseline(metrics.click_rate)
+        return f"root mean squared error {metrics.errors.rmse:.4g} against {baseline:.4g}"
     loss, base = metrics.log_loss or 0.0, metrics.base_rate_log_loss or 0.0
     return f"log loss {loss:.4f} against {base:.4f}"
 
@@ -136,7 +136,7 @@ def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
     """Return a sentence about miscalibration, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
-        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_guessing(label):
+        if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
     found = metrics.calibration
@@ -157,7 +157,7 @@ HEADINGS = ("examples", "mean label", "mean prediction", "error", "baseline", "A
 CAPTION = "The error is the log loss for binary labels, and the root mean squared error for numeric labels."
 
 
-def label_figures(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
+def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and verdict, or nothing if the model has a single label."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
@@ -175,6 +175,10 @@ def label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
     count = f"{found['examples']:,}"
     if "rmse" in found:
         names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")
-        return (count, *(figures.amount(found[name]) for name in names), figures.UNKNOWN)
+        return (count, *(formatting.amount(found[name]) for name in names), formatting.UNKNOWN)
     names = ("click_rate", "mean_prediction", "log_loss", "base_rate_log_loss")
-    return (count, *(figures.metric(found[name]) for name in names), figures.metric(found["auc"]))
+    return (
+        count,
+        *(formatting.metric(found[name]) for name in names),
+        formatting.metric(found["auc"]),
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,6 +33,6 @@ class WorkerSkew(NamedTuple):
         behind = [("batches without statistics", f"{self.batches_behind:,}")]
         return [
             ("gradient delay", f"{self.gradient_delay:.1f} batches"),
-            ("event-time spread", figures.span(self.event_time_spread_s)),
+            ("event-time spread", formatting.span(self.event_time_spread_s)),
             *(behind if self.batches_behind else []),
         ]

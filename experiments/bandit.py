@@ -20,7 +20,7 @@ from experiments.plots import curve, panels
 from experiments.streams import data_file
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Policy, Thompson, Ucb
 from trilith.serving.predict.query import Query
-from trilith.tools.demo.site import Taste
+from trilith.tools.demo.site import ClickModel
 from trilith.tools.evaluation.estimates import Estimates, LoggedChoices, estimate
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Visits:
     """Who came, what could have been shown, and what would have been clicked on: int64 and float64[VISITS, CANDIDATES]."""
 
     def __init__(self, seed: int) -> None:
-        taste, rng = Taste(seed, LIFE_H * 3_600, DRIFT_H * 3_600), np.random.default_rng(seed)
+        taste, rng = ClickModel(seed, LIFE_H * 3_600, DRIFT_H * 3_600), np.random.default_rng(seed)
         self.times_us = START_US + np.arange(VISITS) * VISIT_S * 1_000_000
         self.users = (rng.pareto(1.0, VISITS) * 20).astype(np.int64) % 500
         places = rng.permuted(np.tile(np.arange(SHELF), (VISITS, 1)), axis=1)[:, :CANDIDATES]

@@ -78,8 +78,8 @@ def find(effort: Effort) -> Finding:
     for axes, (name, published), of_set in zip(every, PUBLISHED.items(), found, strict=True):
         gains = [gain(one[:, 0], of_set[0, :, 0]) for one in of_set]
         for kind, theirs, one, above in zip(KINDS, published, of_set, gains, strict=True):
-            figures = mean(one[:, 0], 3), above, mean(one[:, 1], 3), mean(one[:, 2], 1)
-            rows.append((f"{name.title()}, {kind}", f"{theirs:.4f}", *figures))
+            metrics = mean(one[:, 0], 3), above, mean(one[:, 1], 3), mean(one[:, 2], 1)
+            rows.append((f"{name.title()}, {kind}", f"{theirs:.4f}", *metrics))
         dots(axes, KINDS, gains)
         axes.plot(np.subtract(published, published[0]), range(len(KINDS)), "x", label="published")
     every[0].legend(frameon=False, fontsize=8)

@@ -20,7 +20,7 @@ from matplotlib.figure import Figure
 from experiments.online_model import OnlineModel
 from experiments.report import mean_of, parse_options, save, show
 from trilith.base.clock import SystemClock
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
 from trilith.serving.client import PredictClient
 from trilith.serving.requests import packed_request
@@ -109,31 +109,31 @@ def main() -> None:
     options = parse_options(__doc__ or "", seeds=4)
     settings = [(model, is_scaled) for model in MODELS for is_scaled in (False, True)]
     tasks = [(*one, seed) for seed in range(1, options.seeds + 1) for one in settings]
-    with ProcessPoolExecutor(min(2, processors())) as pool:
+    with ProcessPoolExecutor(min(2, available_cpus())) as pool:
         each = list(pool.map(ratios, *zip(*tasks, strict=True)))
-    rows, figures = [], []
+    rows, metrics = [], []
     for at, (model, is_scaled) in enumerate(settings):
         found = np.stack(each[at :: len(settings)])
         worst = np.abs(found - 1).max(axis=2)
         means = [mean_of(worst[:, window].tolist()) for window in range(BEFORE - 1, WINDOWS)]
         texts = [f"{100 * one.value:.1f} ± {100 * one.margin:.1f} %" for one in means]
         rows.append([model, "scaled" if is_scaled else "", *texts])
-        figures.append({"model": model, "scaled": is_scaled, "ratios": found.mean(axis=0).tolist()})
+        metrics.append({"model": model, "scaled": is_scaled, "ratios": found.mean(axis=0).tolist()})
     show(["", "", "before", "the rate triples", "after", "later"], rows)
     ratio, without_s, with_s = cost()
     print(
         f"a request for 100 candidates: {1e6 * without_s:.0f} µs, scaled {1e6 * with_s:.0f} µs: {ratio:.3f} times as long"
     )
-    save(options.out, "calibration", plot(figures), {"ratios": figures, "cost": ratio})
+    save(options.out, "calibration", plot(metrics), {"ratios": metrics, "cost": ratio})
 
 
-def plot(figures: list[dict[str, Any]]) -> Figure:
+def plot(metrics: list[dict[str, Any]]) -> Figure:
     """Predicted over observed clicks by window, a line for each device."""
     figure = Figure(figsize=(14, 4), layout="constrained")
     every = figure.subplots(1, len(MODELS), sharey=True)
     for axes, model in zip(every, MODELS, strict=True):
         axes.axhspan(0.98, 1.02, color="green", alpha=0.15)
-        for one in figures:
+        for one in metrics:
             if one["model"] == model:
                 lines = axes.plot(one["ratios"], color="C0" if one["scaled"] else "C1", marker=".")
                 lines[0].set_label("scaled" if one["scaled"] else "without scaling")

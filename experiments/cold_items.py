@@ -25,7 +25,8 @@ from benchmarks.other_tree import data_folder
 from experiments.report import parse_options, report_gains
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 
 # Ratings, films, and what separates their fields.
 SETS = {

@@ -41,21 +41,21 @@ def _learned(records: pa.RecordBatch) -> OnlineModel:
 def run(seed: int, size: int) -> Any:
     """For each fifth by deviation: that, the error, the share in the 80 % interval; the error of each fifth by the models' spread."""
     stream = synthetic(ClickStreamSpec(size + ASKED, seed))
-    past, asked, rng = stream[:size], stream[size:], np.random.default_rng(seed)
+    past, requested, rng = stream[:size], stream[size:], np.random.default_rng(seed)
     model = _learned(past)
     model.publish()
-    query = Query(asked.select([*IDS, "item_tags"]), pa.record_batch([pa.nulls(1)], ["\0"]), 0)
-    answer: Any = model.predictor.explore(query, Explore(Ucb()), "")
-    truth = asked["true_probability"].to_numpy().astype(np.float32)
-    squares = (log_odds(answer.probabilities) - log_odds(truth)) ** 2
-    low, high = answer.interval(0.8)
+    query = Query(requested.select([*IDS, "item_tags"]), pa.record_batch([pa.nulls(1)], ["\0"]), 0)
+    respond: Any = model.predictor.explore(query, Explore(Ucb()), "")
+    truth = requested["true_probability"].to_numpy().astype(np.float32)
+    squares = (log_odds(respond.probabilities) - log_odds(truth)) ** 2
+    low, high = respond.interval(0.8)
     halves = (_learned(past.filter(rng.random(size) < 0.5)) for _ in range(MODELS))
-    spread = np.std([log_odds(one.predict(asked)) for one in halves], axis=0)
+    spread = np.std([log_odds(one.predict(requested)) for one in halves], axis=0)
 
     def by_fifth(values: Any, by: Any) -> Any:
         return values[np.argsort(by, kind="stable")].reshape(len(FIFTHS), -1).mean(axis=1)
 
-    own = answer.deviations
+    own = respond.deviations
     inside = by_fifth((low < truth) & (truth < high), own)
     return np.array(
         [

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 import numpy as np
 
 from experiments.report import mean_of
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -141,7 +141,7 @@ def each(run: Callable[..., T], *choices: Sequence[Any]) -> npt.NDArray[Any]:
     shape = [len(one) for one in choices]
     tasks = [[one[i] for one, i in zip(choices, at, strict=True)] for at in np.ndindex(*shape)]
     found: list[T] = []
-    with ProcessPoolExecutor(processors()) as pool:
+    with ProcessPoolExecutor(available_cpus()) as pool:
         for one in pool.map(run, *zip(*tasks, strict=True)):
             found.append(one)
             if len(found) * 10 // len(tasks) > (len(found) - 1) * 10 // len(tasks):

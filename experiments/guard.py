@@ -26,7 +26,7 @@ from experiments.observed_stream import (
     season_of,
 )
 from experiments.report import show
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.worker.guard.guard import Guard
 from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.settings import GuardSection
@@ -52,7 +52,7 @@ class Outcome:
     held_s: float | None = None
     resumed_s: float | None = None
     let_go: bool = False
-    figures: tuple[str, ...] = ()
+    metrics: tuple[str, ...] = ()
 
 
 def clean_month(seed: int, season: Season | None = None, days: float = DAYS) -> Outcome:
@@ -92,8 +92,8 @@ def poisoned(
     stream, guard = Stream(season, seed), Guard(COLUMNS, GuardSection(WINDOW_S, warm_up_s))
     first, outcome = round(BEGIN_S / WINDOW_S), Outcome(seed, name)
     # What a stream is like changes from one look to the next.
-    look_s = WINDOW_S / LOOKS
-    begin_s = round(draw.uniform(*days) * DAY_S / look_s) * look_s
+    poll_s = WINDOW_S / LOOKS
+    begin_s = round(draw.uniform(*days) * DAY_S / poll_s) * poll_s
     end_s = begin_s + lasts_s
     for window in range(round((end_s + lasts_s) / WINDOW_S)):
         seen = Observation.empty(COLUMNS)
@@ -114,7 +114,7 @@ def poisoned(
                 outcome.alarms += [(round(now_s / DAY_S, 3), alarm.figure) for alarm in alarms]
                 guard.accept()
             elif alarms and outcome.held_s is None:
-                outcome.held_s, outcome.figures = (
+                outcome.held_s, outcome.metrics = (
                     now_s - begin_s,
                     tuple(one.figure for one in alarms),
                 )
@@ -145,7 +145,7 @@ def main() -> None:
         "--out", type=Path, default=Path("runs/experiments"), help="directory for the results"
     )
     options = parser.parse_args()
-    with ProcessPoolExecutor(min(2, processors())) as pool:
+    with ProcessPoolExecutor(min(2, available_cpus())) as pool:
         months = list(pool.map(clean_month, seeds_in(options.months)))
         tasks = [(seed, name) for name in POISONS for seed in seeds_in(options.poisoned)]
         bad = list(pool.map(poisoned, tasks, chunksize=4))
@@ -174,14 +174,14 @@ def main() -> None:
         rows,
     )
     options.out.mkdir(parents=True, exist_ok=True)
-    figures = {
+    metrics = {
         "clean": [(one.seed, one.alarms) for one in months],
         "poisoned": [
-            (one.poison, one.seed, one.held_s, one.resumed_s, one.let_go, one.figures, one.alarms)
+            (one.poison, one.seed, one.held_s, one.resumed_s, one.let_go, one.metrics, one.alarms)
             for one in bad
         ],
     }
-    (options.out / "guard.json").write_text(json.dumps(figures, indent=1) + "\n")
+    (options.out / "guard.json").write_text(json.dumps(metrics, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from matplotlib.figure import Figure
 
 from experiments.online_model import TIME, OnlineModel
 from experiments.report import mean_of, parse_options, save, show
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.spec import WEIGHT, JoinSpec, LabelSpec
@@ -134,18 +134,18 @@ def main() -> None:
     """Run everything, two streams at a time."""
     options = parse_options(__doc__ or "")
     tasks = [(way, seed) for seed in range(options.seeds) for way in WAYS]
-    with ProcessPoolExecutor(min(2, processors())) as pool:
+    with ProcessPoolExecutor(min(2, available_cpus())) as pool:
         each = list(pool.map(run, *zip(*tasks, strict=True), chunksize=len(WAYS)))
     found = {way: each[at :: len(WAYS)] for at, way in enumerate(WAYS)}
     best = [loss for loss, _ in found[WAYS[0]]]
-    rows, figures = [], []
+    rows, metrics = [], []
     for way, results in found.items():
         loss = mean_of([loss for loss, _ in results])
         above = mean_of([loss / least - 1 for (loss, _), least in zip(results, best, strict=True)])
         calibration = mean_of([ratio for _, ratio in results])
         worse = f"{above.value:+.2%} ± {above.margin:.2%}"
         rows.append([way.name, way.wait_s, loss, worse, calibration])
-        figures.append(
+        metrics.append(
             {
                 "way": way.name,
                 "wait_s": way.wait_s,
@@ -155,18 +155,18 @@ def main() -> None:
             }
         )
     show(["policy", "waits, s", "log loss", "above the oracle", "predicted / clicked"], rows)
-    save(options.out, "late_labels", plot(figures), figures)
+    save(options.out, "late_labels", plot(metrics), metrics)
 
 
-def plot(figures: list[dict[str, Any]]) -> Figure:
+def plot(metrics: list[dict[str, Any]]) -> Figure:
     """Log loss above the oracle's, and calibration, against waiting time."""
     figure = Figure(figsize=(11, 4.6), layout="constrained")
     left, right = figure.subplots(1, 2)
     for axes, key, scale in ((left, "above_oracle", 100.0), (right, "calibration", 1.0)):
         # No wait has no place on a logarithmic scale: those without stand beside each other at the left edge.
         edge = iter((1.6, 1.85, 2.15, 2.5))
-        for name in dict.fromkeys(one["way"] for one in figures if one["way"] != "oracle"):
-            own = [one for one in figures if one["way"] == name]
+        for name in dict.fromkeys(one["way"] for one in metrics if one["way"] != "oracle"):
+            own = [one for one in metrics if one["way"] == name]
             waits = [one["wait_s"] or next(edge) for one in own]
             values = [scale * one[key].value for one in own]
             margins = [scale * one[key].margin for one in own]

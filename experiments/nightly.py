@@ -30,7 +30,7 @@ from experiments.streams import DAY_S, auc, data_file, log_loss
 from trilith.worker.kernels.ranking import compare_impressions
 from trilith.worker.metrics.sums import SUM_UNIT
 
-FIGURES = ("auc", "gauc", "log_loss")
+METRICS = ("auc", "gauc", "log_loss")
 SITES = {"ebnerd": "EB-NeRD", "globo": "Globo"}
 # CatBoost learns from as many days as LightGBM does, and from as many examples at most.
 DAYS = {"ebnerd": 7, "globo": 2}
@@ -63,17 +63,17 @@ train: {{metrics: {{impression: group, window: 1d}}}}
 
 
 def of_stream(name: str, folder: Path) -> tuple[Any, float]:
-    """Trilith: FIGURES of each day from the third on, and processor seconds."""
+    """Trilith: METRICS of each day from the third on, and processor seconds."""
     features = "".join(f"  - {{name: {column}, kind: categorical}}\n" for column in COLUMNS[name])
-    job, figures = folder / f"{name}.yaml", folder / f"{name}.json"
+    job, metrics = folder / f"{name}.yaml", folder / f"{name}.json"
     job.write_text(
         JOB.format(name=name, file=folder / f"{name}.parquet", features=features.rstrip())
     )
-    cpu_s = run([Path(sys.executable).parent / "trilith", "train", job, "--json", figures], folder)[
+    cpu_s = run([Path(sys.executable).parent / "trilith", "train", job, "--json", metrics], folder)[
         0
     ]
-    days = [one for one in json.loads(figures.read_text())["windows"] if one["examples"]]
-    return [[one[figure] for figure in FIGURES] for one in days[2:]], cpu_s
+    days = [one for one in json.loads(metrics.read_text())["windows"] if one["examples"]]
+    return [[one[figure] for figure in METRICS] for one in days[2:]], cpu_s
 
 
 def of_lightgbm(name: str, folder: Path) -> tuple[Any, float]:
@@ -142,7 +142,7 @@ LEARNERS = {"Trilith": of_stream, "LightGBM": of_lightgbm, "CatBoost": of_catboo
 
 
 def by_day(who: str, name: str, folder: Path) -> Any:
-    """float64[days, FIGURES + 1], the last being processor seconds of the whole."""
+    """float64[days, METRICS + 1], the last being processor seconds of the whole."""
     days, cpu_s = LEARNERS[who](name, folder)
     return np.column_stack([days, np.full(len(days), cpu_s)])
 

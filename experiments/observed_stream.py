@@ -58,7 +58,7 @@ class Season:
     burst: float = 3.0
     click_day: float = 1.6
     mix_day: float = 0.5
-    clumps: float = 4.0
+    overdispersion: float = 4.0
     entropy: float = 0.85
     peak_h: float = 20.0
 
@@ -81,7 +81,7 @@ def season_of(seed: int) -> Season:
         burst=between(1.5, 4.0),
         click_day=between(1.0, 2.5),
         mix_day=draw.uniform(0, 1),
-        clumps=between(1.0, 20.0),
+        overdispersion=between(1.0, 20.0),
         entropy=draw.uniform(0.6, 0.97),
         peak_h=draw.uniform(0, 24),
     )
@@ -154,8 +154,8 @@ class Stream:
         draw, season = self.draw, self.season
         mean = moment.rate * seconds
         # Visitors come with several examples each, so that counts vary more than by chance.
-        visitors = draw.poisson(mean / season.clumps)
-        examples = int(draw.poisson(visitors * season.clumps)) if visitors else 0
+        visitors = draw.poisson(mean / season.overdispersion)
+        examples = int(draw.poisson(visitors * season.overdispersion)) if visitors else 0
         seen = Observation.empty(COLUMNS)
         n = min(examples, int(MOST_SAMPLED * seconds / WINDOW_S) + 1)
         if not n:

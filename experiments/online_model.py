@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.base.clock import SystemClock
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 from trilith.model.assemble import concatenated
 from trilith.model.batch import Batch, Inputs
 from trilith.model.lookup import LookupBuilder
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.model.tiers import Bases
+    from trilith.model.tiers import FrozenBases
     from trilith.ps.stream import Span
 
 TIME = "event_ts_us"
@@ -47,7 +48,7 @@ PAGES = 128
 class OnlineModel:
     """Learns as `trilith train` does, from any records in any order."""
 
-    def __init__(self, bases: Bases | None = None, **job: Any) -> None:
+    def __init__(self, bases: FrozenBases | None = None, **job: Any) -> None:
         """bases: what it learns over; None: nothing. job: sections of a job file; features, model and label at least."""
         settings = {"job": "experiment", "source": {"format": "synthetic", "records": 1}, **job}
         plan = resolve(parse_job(json.dumps(settings)), source=NoSource())
@@ -139,7 +140,7 @@ class OnlineModel:
             )
         )
         prepared = next(self._stream)
-        assert not prepared.records.misfits, prepared.records.misfits[0]  # noqa: S101
+        assert not prepared.records.invalid_records, prepared.records.invalid_records[0]  # noqa: S101
         looks_up_itself = type(self._learner) is ExampleLearner
         lookups = {} if looks_up_itself else self._lookups.build(prepared.batch)
         self._learner.offer(Ready(prepared, lookups))

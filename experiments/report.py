@@ -69,11 +69,11 @@ def show(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         print("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)))
 
 
-def save(out: Path, name: str, figure: Any, figures: object) -> None:
+def save(out: Path, name: str, figure: Any, metrics: object) -> None:
     """Write a plot and the figures behind it, and say where."""
     out.mkdir(parents=True, exist_ok=True)
     figure.savefig(out / f"{name}.png", dpi=130)
-    (out / f"{name}.json").write_text(json.dumps(figures, indent=2) + "\n")
+    (out / f"{name}.json").write_text(json.dumps(metrics, indent=2) + "\n")
     print(f"plot: {out / name}.png")
 
 

@@ -30,7 +30,7 @@ __all__ = ["DAY_S", "LABEL", "TIME"]
 
 DAY_S = 86_400
 _DAYS = 9
-_MADE_UP = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
+_SYNTHETIC = ("user_id", "item_id", "user_segment", "device", "item_category", "position")
 
 
 def data_file(name: str) -> Path:
@@ -99,7 +99,9 @@ def made_up(seed: int, part: int) -> pa.RecordBatch:
         effects=ClickEffects(bias=-1.5, item=0.6, drift=0.8, drift_period_s=2 * DAY_S),
     )
     return (
-        synthetic(spec).select([*_MADE_UP, TIME, "click"]).rename_columns([*_MADE_UP, TIME, LABEL])
+        synthetic(spec)
+        .select([*_SYNTHETIC, TIME, "click"])
+        .rename_columns([*_SYNTHETIC, TIME, LABEL])
     )
 
 

@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilith.job.job_file import Job, job_schema, load_job, parse_job
+    from trilith.job.job_file import LoadedJob, job_schema, load_job, parse_job
     from trilith.job.planner import resolve
 else:
 
@@ -21,4 +21,4 @@ else:
         )
 
 
-__all__ = ["Job", "job_schema", "load_job", "parse_job", "resolve"]
+__all__ = ["LoadedJob", "job_schema", "load_job", "parse_job", "resolve"]

@@ -11,11 +11,11 @@ from trilith.base.errors import (
     IncompatibleModelError,
     NoCheckpointError,
 )
-from trilith.job.plan import Learned, spread
+from trilith.job.plan import TrainedModel, spread
 from trilith.ps.dense import DenseStore
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.restore import resliced_dense, taken_over
 from trilith.ps.store.rows import ALL_BUCKETS
@@ -66,7 +66,7 @@ def read_model(
     location: Location,
     manifest: Manifest,
     clock: Clock,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     *,
     shared: bool = False,
     buckets: BucketRange | None = None,
@@ -80,12 +80,12 @@ def read_model(
             f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
             "train the job first"
         )
-    plan = plan.fitted(Learned(manifest.description))
+    plan = plan.fitted(TrainedModel(manifest.description))
     specs = _specs_for(plan, location, manifest)
     # A replica that holds only some buckets serves rows and makes no predictions.
     make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None
     replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
-    load_checkpoint(replica, plan, location, manifest, say, buckets or ALL_BUCKETS)
+    load_checkpoint(replica, plan, location, manifest, notify, buckets or ALL_BUCKETS)
     return StoredModel(plan, manifest, replica)
 
 
@@ -94,7 +94,7 @@ def load_checkpoint(
     plan: Plan,
     location: Location,
     manifest: Manifest,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     buckets: BucketRange = ALL_BUCKETS,
 ) -> None:
     """Replace a replica's weights with a checkpoint's. `plan` must be fitted to the checkpoint."""
@@ -106,10 +106,10 @@ def load_checkpoint(
             replica.reshard(_bases(location, source, specs, buckets), owner_of(len(specs)))
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
-            other = Catalog(location).chain_without(manifest, damaged)
+            other = CheckpointCatalog(location).chain_without(manifest, damaged)
             if other is None:
                 raise
-            say(f"{error}; restoring from other files")
+            notify(f"{error}; restoring from other files")
             source = other
         else:
             return

@@ -11,17 +11,17 @@ import numpy as np
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
-from trilith.ingest.stream.events import KnownByContent
+from trilith.ingest.stream.events import ContentAddressedSource
 from trilith.job.data_notes.ids import IdSample
+from trilith.job.label_leakage import LeakageDetector
 from trilith.job.plan import source_columns
-from trilith.job.revealed import Revealed
-from trilith.model.computed import unsteady, unsteady_note
+from trilith.model.computed import nondeterminism_warning, nondeterministic_columns
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import FidFeature
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.ps.stream import title_of
-from trilith.worker.stream.preparation import exploded, prepare, with_times_of_others
+from trilith.worker.stream.preparation import exploded, prepare, with_corrected_times
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.usability import Usability
 
@@ -78,7 +78,7 @@ class DataFacts:
     records, usable, examples: Sampled records, the valid ones among them, and the examples they yield.
     positives, mean_label: Set for binary labels and for numeric labels, respectively.
     retimed: The number of examples whose event time is far ahead of their neighbors'.
-    refusal: The error that would end training, if any.
+    rejection: The error that would end training, if any.
     """
 
     partitions: int
@@ -95,7 +95,7 @@ class DataFacts:
     reasons: Sequence[ReasonFacts]
     retimed: int = 0
     notes: Sequence[str] = ()
-    refusal: SourceError | UnusableDataError | None = None
+    rejection: SourceError | UnusableDataError | None = None
 
 
 def data_facts(plan: Plan) -> DataFacts:
@@ -104,11 +104,11 @@ def data_facts(plan: Plan) -> DataFacts:
     Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
     """
     names = plan.source.partitions()
-    chosen = partitions_to_look_at(names)
+    chosen = partitions_to_sample(names)
     count = max(_LEAST_SAMPLES, _SAMPLES // max(1, len(chosen)))
     total: int | None = 0
     failure: SourceError | None = None
-    seen = _Seen(plan)
+    seen = _SampleTotals(plan)
     for name in chosen:
         try:
             length = _length(plan.source, name)
@@ -121,7 +121,7 @@ def data_facts(plan: Plan) -> DataFacts:
     return seen.facts(len(names), len(chosen), total, failure)
 
 
-def partitions_to_look_at(names: Sequence[str]) -> list[str]:
+def partitions_to_sample(names: Sequence[str]) -> list[str]:
     """Return the first, middle and last of each group of partitions whose names differ only in digits."""
     kinds: dict[str, list[str]] = {}
     for name in names:
@@ -146,7 +146,7 @@ def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
 
 def _length(source: Source, partition: str) -> int | None:
     """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
-    if isinstance(source, KnownByContent):
+    if isinstance(source, ContentAddressedSource):
         return source.records(partition)
     try:
         next(iter(source.read(partition, _BEYOND)), None)
@@ -168,7 +168,7 @@ def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroB
     return reader.read([partition], [{partition: begin}], place=begin, stop=end)
 
 
-class _Seen:
+class _SampleTotals:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         self._usability = Usability(plan.train.max_unusable)
@@ -178,13 +178,13 @@ class _Seen:
         self._blamed: Counter[tuple[str, str | None]] = Counter()
         self._columns = _Columns(plan.examples.features)
         self._ids = IdSample(plan.examples.features)
-        self._revealed = Revealed(plan.examples.features.layout)
+        self._revealed = LeakageDetector(plan.examples.features.layout)
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
         explode = self._plan.examples.explode
         for raw in sample:
             if (raw.event_ts_us < 0).any():
-                raw, retimed = with_times_of_others(raw)
+                raw, retimed = with_corrected_times(raw)
                 self._retimed += retimed
             if len(raw.event_ts_us):
                 self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
@@ -199,7 +199,7 @@ class _Seen:
         rejected = records.rejected
         self._records += records.end - records.begin
         self._unusable += len(rejected)
-        self._usability.note(records.end - records.begin, rejected)
+        self._usability.record(records.end - records.begin, rejected)
         self._blamed.update((one.reason, one.value) for one in rejected)
         self._examples += batch.size
         if batch.labels is not None:
@@ -213,11 +213,11 @@ class _Seen:
     def facts(
         self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
     ) -> DataFacts:
-        refusal: SourceError | UnusableDataError | None = failure
+        rejection: SourceError | UnusableDataError | None = failure
         try:
             self._usability.check(has_ended=True, has_learned=self._examples > 0)
         except UnusableDataError as error:
-            refusal = error
+            rejection = error
         is_timed = bool(self._times) and not isinstance(self._plan.examples.event_time, OffsetClock)
         of_numbers = self._plan.examples.label.loss.of_numbers
         return DataFacts(
@@ -235,16 +235,16 @@ class _Seen:
             reasons=_reasons(self._blamed),
             retimed=self._retimed,
             notes=self._notes(),
-            refusal=refusal,
+            rejection=rejection,
         )
 
     def _notes(self) -> list[str]:
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
-        reported = [note.split()[:3] for note in notes]
-        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
-        notes += map(unsteady_note, self._columns.unsteady)
+        reported = [record.split()[:3] for record in notes]
+        notes += [record for record in self._ids.notes() if record.split()[:3] not in reported]
+        notes += map(nondeterminism_warning, self._columns.unsteady)
         for name in self._revealed.names():
-            if not any(note.startswith(f"feature {name} reads ") for note in notes):
+            if not any(record.startswith(f"feature {name} reads ") for record in notes):
                 notes.append(
                     f"feature {name} determines the label in all samples, so it may be leaking the "
                     "label; remove it unless its value is known at request time"
@@ -264,14 +264,16 @@ class _Columns:
 
     def add(self, records: MicroBatch) -> None:
         if self._features.computed:
-            found_out = unsteady(self._features.computed, records.columns, self._features.missing)
+            found_out = nondeterministic_columns(
+                self._features.computed, records.columns, self._features.missing
+            )
             self.unsteady.update(dict.fromkeys(found_out))
         columns, _ = self._features.with_computed(records.columns)
         times = records.event_ts_us
         self._examples += columns.num_rows
         extracted = self._features.extract(columns, times)
         found = extracted.columns
-        rows = Rows(columns, times, self._features.missing)
+        rows = InputRows(columns, times, self._features.missing)
         for feature in self._features.features:
             for column in feature.columns:
                 at = (feature.name, column)

@@ -22,8 +22,8 @@ from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.job.job_file import Job
-    from trilith.job.plan import Learned
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
     from trilith.model.features import FeatureLayout
     from trilith.model.loss import Loss
     from trilith.model.model import Model
@@ -48,8 +48,8 @@ _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 class Defaults:
     """The default settings of a job. `learned` describes its store's model, or is None for a new one."""
 
-    job: Job
-    learned: Learned | None = None
+    job: LoadedJob
+    learned: TrainedModel | None = None
 
     @property
     def _model(self) -> ModelOptions:
@@ -61,7 +61,7 @@ class Defaults:
         return 0.0 if sampling is None else sampling.shift
 
     @property
-    def _learns_by_example(self) -> bool:
+    def _updates_per_example(self) -> bool:
         """Whether the model supports per-example updates. Multi-label models need batches."""
         return self._model.by_example and self.job.settings.labels is None
 
@@ -115,7 +115,7 @@ class Defaults:
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
-        if self._learns_by_example:
+        if self._updates_per_example:
             return AdaGrad(initial_accumulator=1.0)
         return AdaGrad()
 
@@ -129,7 +129,7 @@ class Defaults:
         given = self.job.settings.train.grain
         if given:
             return given
-        if not self._learns_by_example or len(optimizers) != 1:
+        if not self._updates_per_example or len(optimizers) != 1:
             return "batch"
         [optimizer] = optimizers.values()
         sampling = sampling_of(self.job)
@@ -167,7 +167,7 @@ class Defaults:
     def _by_model(self) -> Optimizer:
         if not self._model.predicts:
             return Sgd(learning_rate=1.0)
-        return Kalman() if self._learns_by_example else AdaGrad()
+        return Kalman() if self._updates_per_example else AdaGrad()
 
     def _began_before(self) -> bool:
         """Return whether the store predates the observed rate as the default bias."""

@@ -21,7 +21,7 @@ from trilith.base.errors import PsError
 from trilith.base.local_path import local_path
 from trilith.base.redaction import HIDDEN, is_almost_a_url, is_secret, redacted_value
 from trilith.ingest.errors import JoinSpecError, SourceSpecError
-from trilith.job.errors import JobFileError, Problem
+from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.model.errors import ModelError
 from trilith.serving.errors import ServingError
 from trilith.worker.errors import MetricsError
@@ -158,11 +158,11 @@ class Document:
             text += f"[{name if isinstance(name, str) else key}]"
         return text
 
-    def problem(self, path: KeyPath, message: str) -> Problem:
+    def problem(self, path: KeyPath, message: str) -> JobFileProblem:
         for value, written in self.written.items():
             if len(value) >= _LEAST_SECRET:
                 message = message.replace(value, written)
-        return Problem(self.file, self.line(path), self.dotted(path), message)
+        return JobFileProblem(self.file, self.line(path), self.dotted(path), message)
 
     def shown(self, value: Any, key: str | int = "") -> Any:
         """Return a value with secrets redacted for use in messages. `key` is the value's own key."""
@@ -195,7 +195,7 @@ class ErrorLocations:
         except _SPEC_ERRORS as error:
             raise JobFileError([self._document.problem(path, str(error))]) from error
 
-    def refuse(self, path: KeyPath, message: str) -> NoReturn:
+    def reject(self, path: KeyPath, message: str) -> NoReturn:
         """Raise JobFileError at a key path. The message should explain what to change."""
         raise JobFileError([self._document.problem(path, message)])
 
@@ -208,14 +208,16 @@ def read_document(file: Path, environment: Mapping[str, str]) -> Document:
             data = opened.read(_LONGEST_FILE + 1)
         if len(data) > _LONGEST_FILE:
             message = f"has more than {_LONGEST_FILE >> 20} MiB, the limit for a job file"
-            raise JobFileError([Problem(name, None, "", message)])
+            raise JobFileError([JobFileProblem(name, None, "", message)])
         text = data.decode("utf-8")
     except OSError as error:
         raise JobFileError(
-            [Problem(name, None, "", f"cannot be read: {error.strerror}")]
+            [JobFileProblem(name, None, "", f"cannot be read: {error.strerror}")]
         ) from error
     except UnicodeDecodeError as error:
-        raise JobFileError([Problem(name, None, "", f"is not UTF-8 text: {error}")]) from error
+        raise JobFileError(
+            [JobFileProblem(name, None, "", f"is not UTF-8 text: {error}")]
+        ) from error
     return parse_document(text, name, file.resolve().parent, environment)
 
 
@@ -226,13 +228,17 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
         what = _ANCHOR.sub(r"\1", ", ".join(filter(None, (error.context, error.problem))))
         unseen = _unseen(text.splitlines()[: line or 0])
-        raise JobFileError([Problem(file, line, "", f"is not YAML: {what}{unseen}")]) from error
+        raise JobFileError(
+            [JobFileProblem(file, line, "", f"is not YAML: {what}{unseen}")]
+        ) from error
     except yaml.YAMLError as error:
-        raise JobFileError([Problem(file, None, "", f"is not YAML: {error}")]) from error
+        raise JobFileError([JobFileProblem(file, None, "", f"is not YAML: {error}")]) from error
     if node is None:
-        raise JobFileError([Problem(file, None, "", "is empty; a job begins with job: NAME")])
+        raise JobFileError(
+            [JobFileProblem(file, None, "", "is empty; a job begins with job: NAME")]
+        )
     if not isinstance(node, yaml.MappingNode):
-        raise JobFileError([Problem(file, 1, "", "is not a mapping of keys to values")])
+        raise JobFileError([JobFileProblem(file, 1, "", "is not a mapping of keys to values")])
     reader = _Reader(file, environment)
     root: dict[str, Any] = reader.value(node, ())
     return Document(file, folder, root, reader.lines, reader.written)
@@ -293,7 +299,7 @@ class _Reader:
         if isinstance(node, yaml.ScalarNode):
             return self._scalar(node, path)
         if any(node is outer for outer in self._open):
-            self._refuse(node, path, "refers to itself")
+            self._reject(node, path, "refers to itself")
         self._open.append(node)
         try:
             if isinstance(node, yaml.SequenceNode):
@@ -302,18 +308,18 @@ class _Reader:
                 return self._mapping(node, path)
         finally:
             self._open.pop()
-        return self._refuse(node, path, f"has the YAML type {node.tag}, which job files do not use")
+        return self._reject(node, path, f"has the YAML type {node.tag}, which job files do not use")
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key_node, value_node in node.value:
             key = key_node.value
             if not isinstance(key_node, yaml.ScalarNode) or not isinstance(key, str):
-                self._refuse(key_node, path, "has a key that is not a plain name")
+                self._reject(key_node, path, "has a key that is not a plain name")
             self._check_text(key, key_node, path)
             here = (*path, key)
             if key in found:
-                self._refuse(key_node, here, "is given twice; keep one of them")
+                self._reject(key_node, here, "is given twice; keep one of them")
             self.lines[here] = key_node.start_mark.line + 1
             found[key] = self.value(value_node, here)
         return found
@@ -334,7 +340,7 @@ class _Reader:
         if not is_integer and _REAL.fullmatch(text) is None:
             return text
         if len(text) > _LONGEST_NUMBER:
-            self._refuse(
+            self._reject(
                 node,
                 path,
                 f"the number has {len(text):,} characters, but the limit is {_LONGEST_NUMBER}; put it "
@@ -347,12 +353,12 @@ class _Reader:
         try:
             text.encode()
         except UnicodeEncodeError:
-            self._refuse(node, path, "contains an unpaired surrogate or bytes that are not UTF-8")
+            self._reject(node, path, "contains an unpaired surrogate or bytes that are not UTF-8")
 
     def _expand(self, node: yaml.Node, path: KeyPath, size: int) -> None:
         self._expansion += size
         if self._expansion > _LARGEST_EXPANSION:
-            self._refuse(
+            self._reject(
                 node,
                 path,
                 f"the file expands to more than {_LARGEST_EXPANSION >> 20} MiB here; use fewer anchors "
@@ -364,7 +370,7 @@ class _Reader:
         # As in a shell, the default also replaces an empty variable.
         found = self._environment.get(name) or default
         if found is None:
-            self._refuse(
+            self._reject(
                 node,
                 path,
                 f"the environment variable {name} is not set; set it, or write "
@@ -372,6 +378,6 @@ class _Reader:
             )
         return found
 
-    def _refuse(self, node: yaml.Node, path: KeyPath, message: str) -> NoReturn:
+    def _reject(self, node: yaml.Node, path: KeyPath, message: str) -> NoReturn:
         key = redacted_value(".".join(map(str, path)))
-        raise JobFileError([Problem(self._file, node.start_mark.line + 1, key, message)])
+        raise JobFileError([JobFileProblem(self._file, node.start_mark.line + 1, key, message)])

@@ -16,7 +16,7 @@ class ClusterError(PortableError):
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class JobFileProblem:
     """One problem in a job file. `key` is a dotted path, and `line` counts from 1."""
 
     file: str
@@ -33,6 +33,6 @@ class Problem:
 class JobFileError(ClusterError):
     """A job file is unreadable or invalid. The message has one line for each problem."""
 
-    def __init__(self, problems: Sequence[Problem]) -> None:
+    def __init__(self, problems: Sequence[JobFileProblem]) -> None:
         self.problems = tuple(problems)
         super().__init__("\n".join(map(str, self.problems)))

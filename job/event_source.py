@@ -5,10 +5,10 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator
 
 from trilith.base.section import Duration, Text, at_most, key
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 
 
-class UniqueSection(Section):
+class UniqueSection(PydanticSection):
     """Deduplication of events, for streams with at-least-once delivery."""
 
     column: Text = key(
@@ -27,7 +27,7 @@ def _named(value: object) -> object:
     return {"column": value} if isinstance(value, str) else value
 
 
-class EventSource(Section):
+class EventSource(PydanticSection):
     """Keys shared by all sources of recorded events."""
 
     lateness: Duration | None = key(

@@ -4,10 +4,10 @@ from typing import Literal
 
 from trilith.base.section import RatePerS, Text, key
 from trilith.ingest.sources.drawn_negatives import DrawSection
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 
 
-class EventTimeSection(Section):
+class EventTimeSection(PydanticSection):
     """The source of each event's timestamp: a column, or the record order at a fixed rate.
 
     Event time drives expiry, metric windows and time-of-day features. Without this section, events have no
@@ -46,7 +46,7 @@ class EventTimeSection(Section):
     )
 
 
-class LabelSection(Section):
+class LabelSection(PydanticSection):
     """The prediction target: a binary column (0/1, -1/1 or true/false), any column with a rule, or a number."""
 
     column: Text = key("Column that holds the label.", "clicked")
@@ -90,7 +90,7 @@ class HeadSection(LabelSection):
     )
 
 
-class NegativesSection(Section):
+class NegativesSection(PydanticSection):
     """Downsampling or generation of negative examples."""
 
     keep: float = key(

@@ -178,10 +178,12 @@ def status_page_facts(plan: Plan) -> str:
 
 
 def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
-    asked = "no token" if not tokens else "token" if len(tokens) == 1 else f"{len(tokens)} tokens"
+    requested = (
+        "no token" if not tokens else "token" if len(tokens) == 1 else f"{len(tokens)} tokens"
+    )
     if tls is None:
-        return f"{asked}, no TLS"
-    return f"{asked}, {'TLS' if tls.ca is None else 'mutual TLS'}"
+        return f"{requested}, no TLS"
+    return f"{requested}, {'TLS' if tls.ca is None else 'mutual TLS'}"
 
 
 def cluster_facts(plan: Plan) -> str:

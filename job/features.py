@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
 from pydantic import Discriminator, create_model
 
 from trilith.base.section import Duration, Name, Text, bounded, key, section
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 from trilith.model.features import KINDS, Feature, FidFeature, ValueFeature
 
 
@@ -57,7 +57,7 @@ class Admission:
     )
 
 
-class FeatureSection(Section):
+class FeatureSection(PydanticSection):
     """Keys shared by all features. Each kind adds the settings of its class in trilith.model.features."""
 
     name: Name = key("Feature name, which identifies it in checkpoints.", "country")

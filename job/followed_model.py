@@ -12,20 +12,20 @@ from trilith.job.document import ErrorLocations
 from trilith.job.errors import JobFileError
 from trilith.job.job_file import parse_job
 from trilith.job.open_source import NoSource
-from trilith.job.plan import Learned
+from trilith.job.plan import TrainedModel
 from trilith.job.resolve_access import token_variables
 from trilith.job.resolve_base import base_source
 from trilith.model.computed import other_source
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
 from trilith.ps.store.opening import open_location
 from trilith.serving.server.served_models import FollowedModel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
     from trilith.ps.store.serving_record import ModelSource
 
@@ -35,7 +35,7 @@ _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
 def followed_model(
-    source: ModelSource, resolve: Callable[..., Plan], host: Job | None = None
+    source: ModelSource, resolve: Callable[..., Plan], host: LoadedJob | None = None
 ) -> FollowedModel:
     """Describe a challenger as of its newest checkpoint. `host` is the job that will serve it.
 
@@ -62,13 +62,13 @@ def followed_model(
     if plan.store is None:
         raise NoStoreError(f"serving model {job.name}")
     url = plan.store.url
-    manifest = Catalog(open_location(url)).newest_whole()
+    manifest = CheckpointCatalog(open_location(url)).newest_intact()
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
             f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
-    plan = plan.fitted(Learned(manifest.description))
+    plan = plan.fitted(TrainedModel(manifest.description))
     specs = plan.shard_specs(len(manifest.shards))
     if found := differences(manifest.description, describe(specs)):
         raise IncompatibleModelError(printable_url(url), found)
@@ -83,7 +83,7 @@ def followed_model(
     )
 
 
-def _check_computed(job: Job) -> None:
+def _check_computed(job: LoadedJob) -> None:
     if job.settings.computed:
         raise SpecError(
             f"{job.name} has computed columns, and code is not added to running servers; compute the "
@@ -91,12 +91,12 @@ def _check_computed(job: Job) -> None:
         )
 
 
-def _loads(job: Job) -> tuple[str, ...]:
+def _loads(job: LoadedJob) -> tuple[str, ...]:
     of_features = (name for one in job.settings.features for name in one.feature().loads)
     return (*job.settings.model.loads, *of_features)
 
 
-def _check_loads(job: Job, allowed: Collection[str]) -> None:
+def _check_loads(job: LoadedJob, allowed: Collection[str]) -> None:
     for name in _loads(job):
         if name not in allowed:
             raise SpecError(
@@ -105,7 +105,7 @@ def _check_loads(job: Job, allowed: Collection[str]) -> None:
             )
 
 
-def _base_of(job: Job) -> ModelSource | None:
+def _base_of(job: LoadedJob) -> ModelSource | None:
     """Return the job file of the base model, if any. Errors never reveal the contents of local files."""
     try:
         source = base_source(job, ErrorLocations(job.document))

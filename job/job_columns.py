@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.job.document import ErrorLocations, KeyPath
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
 
-def number_columns(job: Job) -> frozenset[str]:
+def number_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns that are parsed as numbers for features, labels, weights or computed columns."""
     settings = job.settings
     features = [one.feature() for one in settings.features]
@@ -35,7 +35,7 @@ def number_columns(job: Job) -> frozenset[str]:
     return frozenset([*numbers, *labels, *weights, *computed])
 
 
-def named_columns(job: Job) -> frozenset[str]:
+def named_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns used by features, labels, weights, event time and computed columns."""
     settings = job.settings
     # A time feature often has the name of a column.
@@ -46,7 +46,9 @@ def named_columns(job: Job) -> frozenset[str]:
     return frozenset([*features, *named, *computed])
 
 
-def refuse_absent(job: Job, column: str, known: Sequence[str], errors: ErrorLocations) -> NoReturn:
+def reject_absent(
+    job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
+) -> NoReturn:
     """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
     settings = job.settings
     key: KeyPath = ("source",)
@@ -78,7 +80,7 @@ def refuse_absent(job: Job, column: str, known: Sequence[str], errors: ErrorLoca
         others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
         if others:
             hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
-    errors.refuse(
+    errors.reject(
         key,
         f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
         f"{', '.join(known)}{hint}",

@@ -34,7 +34,7 @@ _FEATURES = "features"
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class LoadedJob:
     """A job file whose keys have been validated individually.
 
     environment: The environment variables that the job may use.
@@ -59,7 +59,7 @@ def load_job(
     path: Path | str,
     environment: Mapping[str, str] | None = None,
     changes: Mapping[KeyPath, Any] | None = None,
-) -> Job:
+) -> LoadedJob:
     """Read and validate a job file. Raises JobFileError.
 
     `environment` defaults to os.environ. `changes` sets values by key path (see Document.changed).
@@ -77,7 +77,7 @@ def parse_job(
     file: str = "job",
     folder: Path | None = None,
     environment: Mapping[str, str] | None = None,
-) -> Job:
+) -> LoadedJob:
     """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
     where = Path.cwd() if folder is None else folder
     known = _environment(environment)
@@ -104,14 +104,14 @@ def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
     return os.environ if given is None else given
 
 
-def checked_job(document: Document, environment: Mapping[str, str]) -> Job:
+def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
     document = _with_ranges_expanded(document)
     try:
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
         settings = JobSettings.model_validate_json(json.dumps(document.root), strict=True)
     except ValidationError as error:
         raise JobFileError(problems_of(document, error, job_schema())) from error
-    return Job(settings, document, environment)
+    return LoadedJob(settings, document, environment)
 
 
 def _with_ranges_expanded(document: Document) -> Document:

@@ -15,7 +15,7 @@ from trilith.job.live_sources import (
     sasl_key,
     servers_key,
 )
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 
 _Stream = Annotated[str, bounded(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,199}$")]
 
@@ -23,7 +23,7 @@ _Stream = Annotated[str, bounded(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,199}$")]
 MOST_PARTITIONS = 128
 
 
-class JoinedLabelSection(Section):
+class JoinedLabelSection(PydanticSection):
     """A label column that is derived from user actions."""
 
     action: Text | None = key(
@@ -46,7 +46,7 @@ class JoinedLabelSection(Section):
     )
 
 
-class JoinKafkaSection(Section):
+class JoinKafkaSection(PydanticSection):
     """The Kafka cluster whose topics are joined (needs trilith[kafka])."""
 
     servers: Text = servers_key()
@@ -74,7 +74,7 @@ class JoinKafkaSection(Section):
     )
 
 
-class JoinSection(Section):
+class JoinSection(PydanticSection):
     """The joiner, which combines each impression with the user's actions into one labeled example."""
 
     path: Text | None = key(

@@ -4,7 +4,7 @@ from typing import Any, Literal
 
 from trilith.base.section import Text, key
 from trilith.job.event_source import EventSource
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 
 _Begin = Literal["beginning", "end"]
 OnLost = Literal["stop", "skip"]
@@ -53,7 +53,7 @@ class EmbeddedLogSource(EventSource):
     on_lost: OnLost = on_lost_key()
 
 
-class KafkaTlsSection(Section):
+class KafkaTlsSection(PydanticSection):
     """TLS settings for a Kafka broker or schema registry. Paths are relative to the job file."""
 
     ca: Text | None = key(
@@ -73,7 +73,7 @@ class KafkaTlsSection(Section):
     )
 
 
-class KafkaSaslSection(Section):
+class KafkaSaslSection(PydanticSection):
     """SASL authentication with a Kafka broker."""
 
     mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] = key(
@@ -85,7 +85,7 @@ class KafkaSaslSection(Section):
     )
 
 
-class RegistrySection(Section):
+class RegistrySection(PydanticSection):
     """A schema registry with Confluent's API (needs trilith[registry])."""
 
     url: Text = key(
@@ -158,7 +158,7 @@ def sasl_key() -> Any:
     )
 
 
-class KafkaSource(EventSource):
+class KafkaSourceSection(EventSource):
     """A Kafka topic (needs trilith[kafka]). Each message's headers, key and timestamp are available as the
     columns kafka.headers.NAME, kafka.key and kafka.timestamp_ms.
     """

@@ -22,24 +22,24 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
 
-def events_section(job: Job, errors: ErrorLocations) -> EventsServiceSection | None:
+def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSection | None:
     """Return the resolved events section, or None if the job has none. Raises JobFileError."""
     section = job.settings.events
     if section is None:
         return None
     if not is_host_port(section.listen):
-        errors.refuse(("events", "listen"), f"found {section.listen}; ports end at 65535")
+        errors.reject(("events", "listen"), f"found {section.listen}; ports end at 65535")
     if not section.tokens and not is_loopback(host_of(section.listen)):
-        errors.refuse(
+        errors.reject(
             ("events", "listen"),
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
     if section.sync_every_s == 0:
-        errors.refuse(("events", "sync_every"), "found 0; leave it out to sync every append")
+        errors.reject(("events", "sync_every"), "found 0; leave it out to sync every append")
     folder = job.document.path(str(section.folder))
     rules = stream_rules(job, errors)
     return replace(section, folder=folder, rules=rules, **access(job, errors, "events", section))

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
 FORMATS = ("csv", "tsv", "jsonl", "parquet", "arrow")
 _BY_SUFFIX = {
@@ -47,12 +47,12 @@ _BY_SUFFIX = {
 _TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})
 
 
-def reader_of_everything(file: DataFile, kind: str | None = None) -> Reader:
+def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
     """Return a reader for all columns of a file, in format `kind` or else by the file's extension.
 
     Raises SourceSpecError if the format is unknown.
     """
-    match kind or _told(file):
+    match kind or _format_of(file):
         case "csv":
             return DelimitedReader(
                 DelimitedFormat(newlines_in_values=True), last_lines=LastLines(are_final=True)
@@ -68,15 +68,15 @@ def reader_of_everything(file: DataFile, kind: str | None = None) -> Reader:
             return columnar.ParquetReader()
         case "arrow":
             return columnar.ArrowReader()
-    raise _untold(file)
+    raise _unknown_format(file)
 
 
-def _told(file: DataFile) -> str | None:
+def _format_of(file: DataFile) -> str | None:
     suffixes = [suffix for suffix in file.suffixes if suffix in _BY_SUFFIX]
     return _BY_SUFFIX[suffixes[-1]] if suffixes else None
 
 
-def _untold(file: DataFile) -> SourceSpecError:
+def _unknown_format(file: DataFile) -> SourceSpecError:
     return SourceSpecError(
         f"cannot infer the format of {file}; use one of the extensions "
         f"{', '.join(f'.{name}' for name in FORMATS)}, or give --format if the command has it"
@@ -86,7 +86,7 @@ def _untold(file: DataFile) -> SourceSpecError:
 class FileOfJob:
     """One file of records, in the format of the job's source or in the format of its extension."""
 
-    def __init__(self, job: Job, path: str, kind: str | None = None) -> None:
+    def __init__(self, job: LoadedJob, path: str, kind: str | None = None) -> None:
         """Open a path or URL. `kind` is one of FORMATS, or None to infer it from the name and the job.
 
         Raises SourceSpecError if the format is unknown or the path matches several files, or SourceError.
@@ -141,17 +141,19 @@ class FileOfJob:
                 f"{', '.join(known)}"
             )
 
-    def _section_of(self, job: Job, kind: str | None) -> Any:
+    def _section_of(self, job: LoadedJob, kind: str | None) -> Any:
         """Return the job's source section, or a default section if the file has another format."""
         own = job.settings.source
-        told = kind or _told(self.file)
+        reported = kind or _format_of(self.file)
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
-        is_own = told == own.format or (kind is None and told in _TEXT and own.format in _TEXT)
-        if is_own or (told is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
+        is_own = reported == own.format or (
+            kind is None and reported in _TEXT and own.format in _TEXT
+        )
+        if is_own or (reported is None and not isinstance(own, ClickStreamSpec | WideStreamSpec)):
             return own
-        if told is None:
-            raise _untold(self.file)
+        if reported is None:
+            raise _unknown_format(self.file)
         section: Any = TypeAdapter(SourceSection).validate_python(
-            {"format": told, "path": self._path}
+            {"format": reported, "path": self._path}
         )
         return section

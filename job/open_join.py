@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.store import JoinState
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.join import JoinSection
 
 logger = logging.getLogger(__name__)
@@ -35,14 +35,14 @@ logger = logging.getLogger(__name__)
 JOINER_STATE = ".joined"
 
 
-def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
+def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
     """Return the job's join specification, or None if it has no join. Raises JobFileError."""
     section = job.settings.join
     if section is None:
         return None
     streams = [section.impressions, section.actions, section.examples]
     if len({*streams}) < len(streams):
-        errors.refuse(
+        errors.reject(
             ("join",), "impressions, actions and examples share a stream; give each its own"
         )
     if section.kafka is not None:
@@ -66,7 +66,7 @@ def join_spec(job: Job, errors: ErrorLocations) -> JoinSpec | None:
         )
 
 
-def tallied_columns(job: Job) -> frozenset[str] | None:
+def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
     """Return the columns of count-only records (see JoinSpec), or None to count the examples instead.
 
     Count-only records need impressions that are logged with the feature values the model saw. Means are
@@ -81,8 +81,8 @@ def tallied_columns(job: Job) -> frozenset[str] | None:
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None
     checked = () if settings.guard is None else settings.guard.columns
-    page = settings.train.metrics.impression_column
-    names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([page] if page else [])}
+    slate = settings.train.metrics.impression_column
+    names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
     # A nested field such as a.b also needs its parent column a.
     return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")
 
@@ -91,14 +91,14 @@ def _microseconds(seconds: float) -> int:
     return int(seconds * 1_000_000)
 
 
-def streams_folder(job: Job) -> Path:
+def streams_folder(job: LoadedJob) -> Path:
     """Return the folder of the streams that the job joins or receives events for."""
     events, join = job.settings.events, job.settings.join
     path = (None if join is None else join.path) or ("events" if events is None else events.folder)
     return job.document.path(str(path))
 
 
-def awaits_first_events(job: Job) -> bool:
+def awaits_first_events(job: LoadedJob) -> bool:
     """Return whether the job trains on a stream that it writes itself and that does not exist yet."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
@@ -143,7 +143,12 @@ class _Streams(NamedTuple):
 
 @contextmanager
 def open_join(
-    job: Job, part: int = 0, parts: int = 1, *, follow: bool = True, workers: int | None = None
+    job: LoadedJob,
+    part: int = 0,
+    parts: int = 1,
+    *,
+    follow: bool = True,
+    workers: int | None = None,
 ) -> Iterator[JoinPlan]:
     """Open a joiner's streams. Raises JobFileError, SourceError, SinkError, JoinSpecError or JoinStoreError.
 
@@ -160,7 +165,7 @@ def open_join(
         raise JoinSpecError(f"part {part + 1} of {parts} does not exist; count from 1")
     spec = join_spec(job, errors)
     if section is None or spec is None:
-        errors.refuse(("join",), "is missing; add a section such as join: {labels: {click: …}}")
+        errors.reject(("join",), "is missing; add a section such as join: {labels: {click: …}}")
     folder, consumer = streams_folder(job), consumer_of(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [one.name for one in state.glob("*")]
@@ -195,7 +200,7 @@ def open_join(
 
 @contextmanager
 def _log_streams(
-    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
 ) -> Iterator[_Streams]:
     from trilith.ingest.joiner.process import consumer_of
     from trilith.ingest.log.streams import LogStreams
@@ -225,13 +230,13 @@ def _log_streams(
 
 @contextmanager
 def _topics(
-    job: Job, section: JoinSection, errors: ErrorLocations, part: _Part
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
 ) -> Iterator[_Streams]:
     from trilith.ingest.joiner.process import consumer_of
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.shared_topic import Share, SharedTopic
     from trilith.ingest.kafka.sink import KafkaSink
-    from trilith.ingest.kafka.source import KafkaSource, KafkaView
+    from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
     kafka = section.kafka
     assert kafka is not None  # noqa: S101  # who calls this has looked
@@ -252,7 +257,7 @@ def _topics(
 
     def source(name: str) -> Source:
         topic = KafkaTopic(kafka.servers, name, settings)
-        return SharedTopic(topic, view, share) if is_shared else KafkaSource(topic, view)
+        return SharedTopic(topic, view, share) if is_shared else KafkaTopicSource(topic, view)
 
     impressions, actions = source(section.impressions), source(section.actions)
     sink = partial(

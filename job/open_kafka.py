@@ -11,7 +11,7 @@ from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.payload import PayloadFormat
     from trilith.job.document import ErrorLocations
     from trilith.job.join import JoinKafkaSection
-    from trilith.job.live_sources import KafkaSource as KafkaSection
+    from trilith.job.live_sources import KafkaSourceSection as KafkaSection
     from trilith.job.live_sources import KafkaTlsSection
 
 # Credentials and queries are not allowed, because library errors quote the URL.
@@ -38,12 +38,12 @@ def open_kafka(
     errors: ErrorLocations,
     *,
     follow: bool,
-) -> KafkaSource:
+) -> KafkaTopicSource:
     """Open the topic as a source of the given columns. `follow` applies unless the job file sets it.
 
     Raises JobFileError, or SourceError if the broker or registry is unreachable or the topic does not exist.
     """
-    return KafkaSource(
+    return KafkaTopicSource(
         KafkaTopic(
             section.servers, section.topic, client_settings(section, folder, errors, "source")
         ),
@@ -109,32 +109,32 @@ def check_registry(
     has_schemas = section.payload in ("avro", "protobuf")
     if own is None:
         if has_schemas:
-            errors.refuse(
+            errors.reject(
                 (*place, "payload"),
                 f"found {section.payload}, whose schemas are in a registry; add registry: {{url: …}}",
             )
         return
     if not has_schemas:
-        errors.refuse(
+        errors.reject(
             at,
             f"is for payload: avro and payload: protobuf, not {section.payload}; set one of these, or leave it out",
         )
     urls = [one.strip() for one in own.url.split(",")]
     if not all(map(_URL.fullmatch, urls)):
-        errors.refuse(
+        errors.reject(
             (*at, "url"),
             "should be like https://HOST:PORT, with an optional path; give credentials as username and "
             "password, or token",
         )
     if own.tls is not None and not all(one.startswith("https:") for one in urls):
-        errors.refuse((*at, "tls"), "is for a url with https; change the url, or leave tls out")
+        errors.reject((*at, "tls"), "is for a url with https; change the url, or leave tls out")
     if (own.username is None) != (own.password is None):
-        errors.refuse(at, "has only one of username and password; give both, or neither")
+        errors.reject(at, "has only one of username and password; give both, or neither")
     if own.username is not None and own.token is not None:
-        errors.refuse(at, "has both a username and a token; leave one of them out")
+        errors.reject(at, "has both a username and a token; leave one of them out")
     # Secret files usually end with a newline.
     if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
-        errors.refuse(
+        errors.reject(
             (*at, "token"),
             "contains spaces or non-ASCII characters; give only the token, without `Bearer`",
         )
@@ -174,5 +174,5 @@ def _tls_files(
         path = local_path(file, folder)
         found[name] = str(path)
         if not path.is_file():
-            errors.refuse((*place, "tls"), f"there is no file {path}")
+            errors.reject((*place, "tls"), f"there is no file {path}")
     return found

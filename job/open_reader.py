@@ -10,7 +10,7 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.last_line import LastLines
-from trilith.ingest.sources.plain_numbers import NumberMarks, PlainNumbers
+from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.sources.text_members import with_members
 from trilith.job.job_columns import number_columns
 from trilith.job.sources import (
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from trilith.ingest.sources.reader import Reader
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
     FilesSection = (
         CsvSource
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     )
 
 
-def reader_of_job(job: Job, columns: list[str]) -> Reader:
+def reader_of_job(job: LoadedJob, columns: list[str]) -> Reader:
     """Return a reader for the given columns of a job's source files."""
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
@@ -69,7 +69,7 @@ def reader_of(
                     _delimited_reader,
                     _delimited_format(section),
                     known,
-                    PlainNumbers(numbers, NumberMarks(section.decimal, section.thousands)),
+                    NumberNormalizer(numbers, NumberSeparators(section.decimal, section.thousands)),
                     last_lines,
                 ),
                 columns,
@@ -98,7 +98,7 @@ def reader_of(
 def _delimited_reader(
     file_format: DelimitedFormat,
     known: Sequence[str],
-    numbers: PlainNumbers,
+    numbers: NumberNormalizer,
     last_lines: LastLines,
     select: Sequence[str],
 ) -> Reader:

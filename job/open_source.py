@@ -15,7 +15,6 @@ from trilith.ingest.sources.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import would_find
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.log_files import LogFilesReader, LogFinder
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.sources.missing_columns import missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
@@ -29,10 +28,11 @@ from trilith.ingest.sources.synthetic import (
 )
 from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
 from trilith.ingest.sources.tables.source import TableSource
-from trilith.ingest.stream.events import TALLY
+from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
+from trilith.ingest.stream.events import COUNTER
 from trilith.job.document import url_or_path
-from trilith.job.job_columns import refuse_absent
-from trilith.job.live_sources import EmbeddedLogSource, KafkaSource
+from trilith.job.job_columns import reject_absent
+from trilith.job.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.open_events import events_address, events_section
 from trilith.job.open_kafka import open_kafka
 from trilith.job.open_reader import reader_of, reader_of_job
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
 
 class NoSource:
@@ -65,7 +65,7 @@ class NoSource:
 
 
 def open_source(
-    job: Job,
+    job: LoadedJob,
     columns: Sequence[str],
     errors: ErrorLocations,
     *,
@@ -97,8 +97,8 @@ def open_source(
                 return _open_log(
                     job, section, wanted, errors, also=also, follow=follow, events_at=events_at
                 )
-            case KafkaSource():
-                both = [*wanted, *also, TALLY]
+            case KafkaSourceSection():
+                both = [*wanted, *also, COUNTER]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)
                 return topic
@@ -109,14 +109,14 @@ def open_source(
             table = _table(section, path, wanted)
             if table is not None:
                 return _open_table(job, section, table, wanted, errors, also)
-        find = LogFinder(path)
+        find = DataFileFinder(path)
         if also:
             plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
         if section.follow:
             _check_follow(job, errors)
         keys = _needed(job, wanted, errors)
         # For a followed source, use the files known at the time of the call.
-        reader: Reader = LogFilesReader(
+        reader: Reader = RelatedFilesReader(
             plain, wanted, keys, lambda: files if live is None else live.files
         )
         reader = ConstantColumnsReader(reader, wanted)
@@ -124,7 +124,7 @@ def open_source(
         files = live.files if live is not None else find()
         missing, known = missing_columns(files, plain, wanted) if files else ((), ())
     if missing:
-        refuse_absent(job, missing[0], known, errors)
+        reject_absent(job, missing[0], known, errors)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
         _check_groups(job, reader, files[0], errors)
     if live is not None:
@@ -132,7 +132,7 @@ def open_source(
     return FileSource(files, _ordered(job, reader, errors), find)
 
 
-def _ordered(job: Job, reader: Reader, errors: ErrorLocations) -> Reader:
+def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
     order_by = getattr(job.settings.source, "order_by", None)
     if order_by is None:
         return reader
@@ -149,7 +149,7 @@ def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTabl
 
 
 def _open_table(
-    job: Job,
+    job: LoadedJob,
     section: ParquetSource,
     table: LakeTable,
     wanted: Sequence[str],
@@ -158,13 +158,13 @@ def _open_table(
 ) -> Source:
     """Open the live files of a Delta or Iceberg table, according to its log."""
     if section.follow:
-        errors.refuse(
+        errors.reject(
             ("source", "follow"),
             "a table is read as it is when the run starts; leave follow out, and train again when it has grown",
         )
     known = column_names(table.schema)
     for name in table.lacking(wanted):
-        refuse_absent(job, name, known, errors)
+        reject_absent(job, name, known, errors)
     wanted = [*wanted, *(name for name in also if name in known)]
     time = event_time_of(job, errors)
     return TableSource(
@@ -186,7 +186,7 @@ def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> l
     return [name for name in names if name in known]
 
 
-def _needed(job: Job, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
+def _needed(job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
     time = event_time_of(job, errors)
     names = {
         *label_of(job, errors).columns,
@@ -195,34 +195,34 @@ def _needed(job: Job, wanted: Sequence[str], errors: ErrorLocations) -> Sequence
     return [name for name in wanted if name in names] or wanted
 
 
-def _check_own_files(job: Job, source: str, errors: ErrorLocations) -> None:
+def _check_own_files(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
     """Reject a quarantine file or store that the source would read as events."""
     settings, folder = job.settings, job.document.folder
     quarantine, store = settings.train.quarantine, settings.store
     if quarantine is not None and would_find(source, folder / quarantine):
-        errors.refuse(
+        errors.reject(
             ("train", "quarantine"),
             "is among the files that source reads, so the next run would train on it; name a file "
             "elsewhere",
         )
     url = "" if store is None else url_or_path(store.url, folder)
     if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
-        errors.refuse(
+        errors.reject(
             ("store", "url"),
             "is among the files that source reads, so checkpoints would be read as events; name a "
             "folder elsewhere",
         )
 
 
-def _check_follow(job: Job, errors: ErrorLocations) -> None:
+def _check_follow(job: LoadedJob, errors: ErrorLocations) -> None:
     """Reject `order_by` and `passes > 1` if the source is followed."""
     if getattr(job.settings.source, "order_by", None) is not None:
-        errors.refuse(
+        errors.reject(
             ("source", "order_by"),
             "a followed source cannot be sorted; remove order_by, or set source.follow: false",
         )
     if job.settings.train.passes > 1:
-        errors.refuse(
+        errors.reject(
             ("train", "passes"),
             "a followed source has no end, so it cannot be read more than once; set train.passes: 1, "
             "or source.follow: false",
@@ -230,7 +230,7 @@ def _check_follow(job: Job, errors: ErrorLocations) -> None:
 
 
 def _open_log(
-    job: Job,
+    job: LoadedJob,
     section: EmbeddedLogSource,
     columns: list[str],
     errors: ErrorLocations,
@@ -241,11 +241,11 @@ def _open_log(
 ) -> LogSource | ServedLogSource:
     path = source_path(job) or ""
     if "://" in path:
-        errors.refuse(("source", "path"), "must be a local folder, not a URL")
+        errors.reject(("source", "path"), "must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
         _check_follow(job, errors)
-    names, skip_lost = list(dict.fromkeys([*columns, *also, TALLY])), section.on_lost == "skip"
+    names, skip_lost = list(dict.fromkeys([*columns, *also, COUNTER])), section.on_lost == "skip"
     folder, events = Path(os.path.normpath(path)), events_section(job, errors)
     source: LogSource | ServedLogSource
     if (
@@ -270,7 +270,7 @@ def _open_log(
 
 
 def _check_columns(
-    job: Job, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
+    job: LoadedJob, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
 ) -> None:
     """Reject columns that no record of a non-empty stream has.
 
@@ -287,10 +287,10 @@ def _check_columns(
         if known and name not in known and name not in sent and not is_of_message(name)
     ]
     if missing:
-        refuse_absent(job, missing[0], known, errors)
+        reject_absent(job, missing[0], known, errors)
 
 
-def _check_groups(job: Job, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
+def _check_groups(job: LoadedJob, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
     """Reject a metrics group_by column that holds lists in the file's first records."""
     try:
         head = reader.head(file)
@@ -301,12 +301,12 @@ def _check_groups(job: Job, reader: Reader, file: DataFile, errors: ErrorLocatio
     kinds = {field.name: field.type for field in head.columns.schema}
     for name in job.settings.train.metrics.group_by:
         if name in kinds and is_list(kinds[name]):
-            errors.refuse(
+            errors.reject(
                 ("train", "metrics", "group_by"),
                 f"found {name}, which holds lists; name a column with one value for each example",
             )
 
 
-def source_path(job: Job) -> str | None:
+def source_path(job: LoadedJob) -> str | None:
     path: str | None = getattr(job.settings.source, "path", None)
     return None if path is None else url_or_path(path, job.document.folder)

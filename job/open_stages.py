@@ -11,7 +11,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
 from trilith.job.document import ErrorLocations
 from trilith.job.feature_slots import feature_slots
-from trilith.job.live_sources import EmbeddedLogSource, KafkaSource
+from trilith.job.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.resolve_examples import event_time_of, feature_spec
 from trilith.job.resolve_negatives import open_with_negatives
 from trilith.model.event_time import OffsetClock
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import Source
     from trilith.job.document import KeyPath
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.sources import StagesSection
     from trilith.model.event_time import EventTimeSpec
 
@@ -37,12 +37,12 @@ class _HistoryErrors(ErrorLocations):
         with super().located_at(*_in_history(path)):
             yield
 
-    def refuse(self, path: KeyPath, message: str) -> NoReturn:
-        super().refuse(_in_history(path), message)
+    def reject(self, path: KeyPath, message: str) -> NoReturn:
+        super().reject(_in_history(path), message)
 
 
 def open_staged(
-    job: Job,
+    job: LoadedJob,
     columns: Sequence[str],
     errors: ErrorLocations,
     *,
@@ -81,82 +81,86 @@ def open_staged(
     return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
 
 
-def check_stages(job: Job, errors: ErrorLocations, *, on_cluster: bool = False) -> EventTimeSpec:
+def check_stages(
+    job: LoadedJob, errors: ErrorLocations, *, on_cluster: bool = False
+) -> EventTimeSpec:
     """Return the event time of both stages. Raises JobFileError if events could be lost or repeated."""
     settings, section = job.settings, job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = event_time_of(job, errors)
     if isinstance(event_time, OffsetClock):
-        errors.refuse(
+        errors.reject(
             ("stages",),
             "history ends at an event time, but events have none; add event_time: {column: ...}",
         )
     past = _as_source(job, section)
     if event_time_of(past, errors) != event_time:
-        errors.refuse(
+        errors.reject(
             _HISTORY,
             "has its event time in another column than source; add event_time: {column: ...}, which "
             "applies to both",
         )
     feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
     if settings.train.passes > 1:
-        errors.refuse(
+        errors.reject(
             ("train", "passes"),
             "applies to the whole stream, but a live stream has no end; set stages.passes to repeat "
             "the history",
         )
     if getattr(section.history, "follow", None):
-        errors.refuse((*_HISTORY, "follow"), "the history must be finite; leave follow out")
+        errors.reject((*_HISTORY, "follow"), "the history must be finite; leave follow out")
     for path, one in ((_HISTORY, section.history), (("source",), settings.source)):
         if getattr(one, "begin", "beginning") == "end":
-            errors.refuse(
+            errors.reject(
                 (*path, "from"),
                 "found end, which would lose the events from before the job starts; leave from out, "
                 "since stages.until already selects each stage's events",
             )
     if _is_same_stream(section, job):
-        errors.refuse(
+        errors.reject(
             _HISTORY,
             "is the stream that source reads, so late events would be in neither stage; leave stages "
             "out, since source already starts at the oldest retained record",
         )
-    if section.until is None and isinstance(section.history, KafkaSource | EmbeddedLogSource):
-        errors.refuse(
+    if section.until is None and isinstance(
+        section.history, KafkaSourceSection | EmbeddedLogSource
+    ):
+        errors.reject(
             ("stages", "until"),
             "is missing; the history is a stream that may still grow, so set the time at which it ends",
         )
     if section.until is None and on_cluster:
-        errors.refuse(
+        errors.reject(
             ("stages", "until"),
             "is missing; on a cluster, a replacement process might see different files, so set the "
             "time at which the history ends",
         )
     since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:
-        errors.refuse(("stages", "since"), "is not before until; history would be empty")
+        errors.reject(("stages", "since"), "is not before until; history would be empty")
     return event_time
 
 
-def _as_source(job: Job, section: StagesSection) -> Job:
+def _as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:
     return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
 
 
-def _is_same_stream(section: StagesSection, job: Job) -> bool:
+def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
     past, source = section.history, job.settings.source
-    if isinstance(past, KafkaSource) and isinstance(source, KafkaSource):
+    if isinstance(past, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
         return (past.servers, past.topic) == (source.servers, source.topic)
     is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))
     return is_live and getattr(past, "path", None) == getattr(source, "path", "")
 
 
-def _instant(job: Job, errors: ErrorLocations, name: str) -> int | None:
+def _instant(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
     text = getattr(job.settings.stages, name)
     if text is None:
         return None
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
-        errors.refuse(
+        errors.reject(
             ("stages", name),
             f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
         )

@@ -56,7 +56,7 @@ Apart = Literal["required", "preferred"]
 
 
 @section
-class NeedsSection:
+class ResourcesSection:
     """The resources that one process reserves. Ray uses them for placement and does not enforce them."""
 
     num_cpus: float = key("CPU cores to reserve.", 2, ge=0, le=1_024, default=1.0)
@@ -79,26 +79,26 @@ class NeedsSection:
 class RolesSection:
     """The resources that each kind of process reserves."""
 
-    shard: NeedsSection = key(
+    shard: ResourcesSection = key(
         "Resources for each shard server, including standbys.",
         {"memory": "16GiB"},
-        default=NeedsSection(),
+        default=ResourcesSection(),
     )
-    worker: NeedsSection = key(
-        "Resources for each training worker.", {"num_cpus": 2}, default=NeedsSection()
+    worker: ResourcesSection = key(
+        "Resources for each training worker.", {"num_cpus": 2}, default=ResourcesSection()
     )
-    replica: NeedsSection = key(
-        "Resources for each serving replica.", {"num_cpus": 2}, default=NeedsSection()
+    replica: ResourcesSection = key(
+        "Resources for each serving replica.", {"num_cpus": 2}, default=ResourcesSection()
     )
-    coordinator: NeedsSection = key(
+    coordinator: ResourcesSection = key(
         "Resources for the coordinator, which needs few.",
         {"num_cpus": 0.5},
-        default=NeedsSection(num_cpus=0.1),
+        default=ResourcesSection(num_cpus=0.1),
     )
-    events: NeedsSection = key(
+    events: ResourcesSection = key(
         "Resources for the process that receives and joins events, if the job has one.",
         {"num_cpus": 2},
-        default=NeedsSection(),
+        default=ResourcesSection(),
     )
 
 

@@ -15,7 +15,7 @@ from pydantic_core import PydanticCustomError
 
 from trilith.base.errors import SpecError
 from trilith.base.section import Duration, Text, bounded, key, section
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 from trilith.model.models import MODELS
 from trilith.ps.optimizers import OPTIMIZERS, Optimizer, optimizer_from_mapping, settings_of
 from trilith.ps.table.spec import ServedAs
@@ -193,7 +193,7 @@ class DenseSection:
     optimizer: OptimizerSetting | None = _optimizer_key()
 
 
-class BaseSection(Section):
+class BaseSection(PydanticSection):
     """A frozen base model trained by another job, such as a batch job. This job uses the base model's newest
     snapshot, switches to newer ones as they appear, and trains a correction on top.
     """
@@ -212,7 +212,7 @@ class BaseSection(Section):
     look_every: Duration = key("Interval between checks for a new snapshot.", "1m", default=10.0)
 
 
-class CalibrationSection(Section):
+class CalibrationSection(PydanticSection):
     """Online Platt scaling, which fits an offset and a slope to the log-odds of each segment."""
 
     by: Text | None = key(

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
+class TrainedModel:
     """A store's trained model, and the parts of it to reset (ps.store.resume.ResumeSpec.reset)."""
 
     description: ModelDescription
@@ -88,7 +88,7 @@ class Plan:
     actions: str = "actions"
     cluster: ClusterSection = field(default_factory=ClusterSection)
     make_shards: Callable[[int], tuple[ShardSpec, ...]] | None = None
-    fit_model: Callable[[Learned], ModelPlan] | None = None
+    fit_model: Callable[[TrainedModel], ModelPlan] | None = None
     open_source: Callable[[ExampleSpec], Source] | None = None
     follow_model: Callable[[ModelSource], FollowedModel] | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
@@ -98,7 +98,7 @@ class Plan:
         """Whether the job needs a process on the cluster that receives or joins events."""
         return bool(self.cluster.replicas) and self.streams is not None
 
-    def fitted(self, learned: Learned) -> Plan:
+    def fitted(self, learned: TrainedModel) -> Plan:
         """Return the plan with the feature order and slots of a stored model. Idempotent. Raises JobFileError."""
         if self.fit_model is None:
             return self

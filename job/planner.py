@@ -15,7 +15,6 @@ from trilith.job.followed_model import followed_model
 from trilith.job.open_events import events_section
 from trilith.job.open_join import join_spec, open_join, streams_folder
 from trilith.job.open_stages import check_stages, open_staged
-from trilith.job.page_roles import first_records, shown_feature
 from trilith.job.plan import ModelPlan, Plan, source_columns
 from trilith.job.resolve_access import admin_section, status_page_section
 from trilith.job.resolve_base import bases_of
@@ -41,8 +40,9 @@ from trilith.job.resolve_runtime import (
 )
 from trilith.job.resolve_shards import shard_specs
 from trilith.job.resolve_state import with_enrichers, with_state_tables
-from trilith.job.resolve_statistics import page_of, slate_columns, with_statistics
+from trilith.job.resolve_statistics import slate_column_of, slate_columns, with_statistics
 from trilith.job.resolve_streams import check_feedback_path
+from trilith.job.slate_roles import first_records, shown_feature
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
@@ -53,11 +53,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.ingest.stream.events import Source
-    from trilith.job.bases import StoredBases
-    from trilith.job.job_file import Job
-    from trilith.job.page_roles import FirstRecords
-    from trilith.job.plan import Learned
-    from trilith.job.resolve_runtime import Spread
+    from trilith.job.base_models import StoredBases
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
+    from trilith.job.resolve_runtime import ProcessCounts
+    from trilith.job.slate_roles import FirstRecords
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.shard import ShardSpec
@@ -66,13 +66,13 @@ if TYPE_CHECKING:
 
 
 def resolve(
-    job: Job,
+    job: LoadedJob,
     *,
     source: Source | None = None,
     shards: int | None = None,
     store: str | None = None,
     init_from: str | None = None,
-    spread: Spread | None = None,
+    spread: ProcessCounts | None = None,
     follow: bool = False,
     events_at: str | None = None,
     base: ModelSource | None = None,
@@ -105,13 +105,13 @@ def resolve(
     model = fit_model(None)
     examples = model.examples
     if train.max_drift_s is not None and examples.features.is_live:
-        errors.refuse(
+        errors.reject(
             ("train", "max_drift"),
             "cannot be used with statistics or histories, because workers that drift apart would read "
             "values from an example's future; leave it out",
         )
-    page = None if settings.explode else train.metrics.impression_column
-    shown = shown_feature(job, examples.features, page, look)
+    slate = None if settings.explode else train.metrics.impression_column
+    shown = shown_feature(job, examples.features, slate, look)
     train = replace(train, grain=model.grain, metrics=replace(train.metrics, shown=shown))
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
@@ -164,13 +164,13 @@ def resolve(
 
 
 def _model_plan(
-    job: Job,
+    job: LoadedJob,
     shards: int,
     metrics: MetricsSpec,
     errors: ErrorLocations,
     bases: StoredBases | None,
     look: FirstRecords,
-    learned: Learned | None,
+    learned: TrainedModel | None,
 ) -> ModelPlan:
     """Plan the model, with features ordered as in the store, or else in the base model or job file."""
     stored = None if learned is None else learned.description.features
@@ -185,7 +185,7 @@ def _model_plan(
         job,
         features,
         label,
-        page_of(job, metrics),
+        slate_column_of(job, metrics),
         errors,
         learned,
         look,
@@ -196,7 +196,7 @@ def _model_plan(
         make_model = defaults.model_maker(features.layout)
     if bases is not None:
         if job.settings.model.pools and features.layout.has_derived:
-            errors.refuse(
+            errors.reject(
                 ("base",),
                 "a model on top of a base model cannot have layers, which fm needs for vectors and "
                 "attention; use logistic, or leave those features out",
@@ -254,23 +254,23 @@ def _in_tiers(
     return TieredModel(make_model(), layout, bases)
 
 
-def _check_grain(job: Job, shards: int, errors: ErrorLocations) -> None:
+def _check_grain(job: LoadedJob, shards: int, errors: ErrorLocations) -> None:
     settings = job.settings
     if settings.train.grain != "example":
         return
     if settings.labels is not None:
-        errors.refuse(
+        errors.reject(
             ("train", "grain"),
             "found example, but models with several labels train on batches; leave grain out",
         )
     if not settings.model.by_example:
-        errors.refuse(
+        errors.reject(
             ("train", "grain"),
             f"found example; per-example updates need a model of kind {', '.join(BY_EXAMPLE)}, but this "
             f"is {settings.model.kind}: leave grain out, or set model: {{kind: deepfm}}",
         )
     if shards != 1:
-        errors.refuse(
+        errors.reject(
             ("train", "shards"),
             f"found {shards}; per-example updates need a single shard in the same process: set shards: "
             "1, or grain: batch",
@@ -279,13 +279,13 @@ def _check_grain(job: Job, shards: int, errors: ErrorLocations) -> None:
     for name in sorted(tables & settings.tables.keys()):
         optimizer = settings.tables[name].optimizer
         if Defaults(job).loss.of_numbers and not isinstance(optimizer, Kalman | None):
-            errors.refuse(
+            errors.reject(
                 ("tables", name, "optimizer"),
                 f"found {optimizer.name}; per-example updates with a numeric label need kalman: leave "
                 "the optimizer out, or set grain: batch",
             )
     if len(tables) > 1:
-        errors.refuse(
+        errors.reject(
             ("train", "grain"),
             "found example; per-example updates need all features in one table, not in "
             f"{', '.join(sorted(tables))}: put them into one, or set grain: batch",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
     from trilith.job.document import Document, KeyPath
-    from trilith.job.errors import Problem
+    from trilith.job.errors import JobFileProblem
 
 _LONGEST_FOUND = 60
 # Pydantic error types. The last one is a custom type that carries a complete message.
@@ -31,15 +31,15 @@ _OF_WHOLE = ("too_short", "dict_type", "tuple_type", "list_type")
 
 def problems_of(
     document: Document, error: ValidationError, schema: Mapping[str, Any]
-) -> list[Problem]:
-    """Return one Problem per error, in file order. `schema` is the JSON schema of job files.
+) -> list[JobFileProblem]:
+    """Return one JobFileProblem per error, in file order. `schema` is the JSON schema of job files.
 
     Errors about a container are omitted if one of its items is invalid. An entry that expands to several
     features is reported once.
     """
     errors = error.errors()
     paths = [_path_in(document, each["loc"], keep_last=False) for each in errors]
-    found: dict[tuple[object, ...], Problem] = {}
+    found: dict[tuple[object, ...], JobFileProblem] = {}
     for each, path in zip(errors, paths, strict=True):
         if each["type"] in _OF_WHOLE and any(_is_within(path, other) for other in paths):
             continue
@@ -53,14 +53,14 @@ def _is_within(outer: KeyPath, inner: KeyPath) -> bool:
     return len(inner) > len(outer) and inner[: len(outer)] == outer
 
 
-def _problem_of(document: Document, error: ErrorDetails, schema: _Schema) -> Problem:
+def _problem_of(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
     kind, context = error["type"], error.get("ctx", {})
     path = _path_in(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret(key)), None)
     found = found_text(document.shown(error["input"], secret or (path[-1] if path else "")))
     if kind == _NOT_THERE:
-        return document.problem(path, _with_note("is missing", schema.note(document, path)))
+        return document.problem(path, _with_note("is missing", schema.record(document, path)))
     if kind in _UNKNOWN_KEY:
         known = schema.keys(document, path[:-1])
         if secret is not None:
@@ -135,8 +135,8 @@ def _first_sentence(text: str) -> str:
     return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]
 
 
-def _with_note(message: str, note: str) -> str:
-    return f"{message}; {note}" if note else message
+def _with_note(message: str, record: str) -> str:
+    return f"{message}; {record}" if record else message
 
 
 def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
@@ -166,7 +166,7 @@ class _Schema:
         mapping = self._at(document, path, choose=False).get("discriminator", {}).get("mapping", {})
         return [*mapping]
 
-    def note(self, document: Document, path: KeyPath) -> str:
+    def record(self, document: Document, path: KeyPath) -> str:
         """Return a hint for a missing key: its allowed values, or its description and an example."""
         schema = self._at(document, path, choose=False)
         for option in self._options(schema):

@@ -27,7 +27,7 @@ _PATTERNS = {DURATION_PATTERN: "duration", SIZE_PATTERN: "size"}
 
 
 @dataclass(frozen=True, slots=True)
-class Key:
+class ReferenceKey:
     """The documentation of one job file key.
 
     `default` and `example` are in YAML syntax, and `default` is None for a required key. `keys_at` is the
@@ -43,7 +43,7 @@ class Key:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ReferenceSection:
     """The documentation of one job file section.
 
     place: The section's path, such as train.metrics, features[NAME] or tables.NAME. Empty at the top level.
@@ -55,10 +55,10 @@ class Part:
     description: str
     tag: str | None
     kinds: Mapping[str, str]
-    keys: Mapping[tuple[str, ...], tuple[Key, ...]]
+    keys: Mapping[tuple[str, ...], tuple[ReferenceKey, ...]]
 
 
-def reference(schema: Mapping[str, Any]) -> list[Part]:
+def reference(schema: Mapping[str, Any]) -> list[ReferenceSection]:
     """Return all sections of job_schema(), top down. A reused section is listed at its first path only."""
     walk = _Walk(schema)
     walk.visit("", schema, "")
@@ -69,7 +69,7 @@ class _Walk:
     """A traversal of the JSON schema that documents each section once."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
-        self.parts: list[Part] = []
+        self.parts: list[ReferenceSection] = []
         self._definitions = schema["$defs"]
         self._places: dict[str, str] = {}
 
@@ -79,7 +79,7 @@ class _Walk:
         tag = next((key for key, one in options[0]["properties"].items() if "const" in one), None)
         if tag is None:
             description = options[0].get("description", description)
-        part = Part(
+        part = ReferenceSection(
             place,
             description,
             tag,
@@ -87,7 +87,7 @@ class _Walk:
             {},
         )
         self.parts.append(part)
-        kinds_of: dict[Key, list[str]] = {}
+        kinds_of: dict[ReferenceKey, list[str]] = {}
         within: dict[str, tuple[Mapping[str, Any], str]] = {}
         for option in options:
             for name, one in option["properties"].items():
@@ -99,7 +99,7 @@ class _Walk:
                     each.place for each in self.parts
                 }:
                     within[key.keys_at] = (one, key.description)
-        groups: dict[tuple[str, ...], tuple[Key, ...]] = {}
+        groups: dict[tuple[str, ...], tuple[ReferenceKey, ...]] = {}
         for key, kinds in kinds_of.items():
             groups[tuple(kinds)] = (*groups.get(tuple(kinds), ()), key)
         self.parts[self.parts.index(part)] = replace(part, keys=groups)
@@ -108,12 +108,12 @@ class _Walk:
 
     def _key(
         self, place: str, name: str, schema: Mapping[str, Any], section: Mapping[str, Any]
-    ) -> Key:
+    ) -> ReferenceKey:
         options = self._options(schema)
         required = name in section.get("required", ())
         # The implicit default of an optional section or list.
         nothing: Any = [] if {one.get("type") for one in options} == {"array"} else {}
-        return Key(
+        return ReferenceKey(
             name,
             _either(word for option in options for word in self._words(option)),
             None if required else self._default(schema.get("default", nothing), options),

@@ -12,14 +12,14 @@ from trilith.base.rpc.tokens import TokenSource
 if TYPE_CHECKING:
     from trilith.base.rpc.service_keys import TlsSection, TokenSection
     from trilith.job.document import ErrorLocations, KeyPath
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.operator_sections import AdminSection, StatusPageSection
     from trilith.job.settings import JobSettings
 
 LAST_PORT = 65_535
 
 
-def access(job: Job, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
+def access(job: LoadedJob, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
     """Resolve `tls` and `tokens` of the section under the key `service`. Raises JobFileError."""
     return {
         "tls": None if section.tls is None else _tls(job, section.tls),
@@ -30,19 +30,21 @@ def access(job: Job, errors: ErrorLocations, service: str, section: Any) -> dict
     }
 
 
-def _tls(job: Job, section: TlsSection) -> Tls:
+def _tls(job: LoadedJob, section: TlsSection) -> Tls:
     """Resolve the TLS paths. The files are read later, by the process that opens the port."""
     path = job.document.path
     ca = None if section.ca is None else path(section.ca)
     return Tls(path(section.cert), path(section.private_key), ca)
 
 
-def _token(job: Job, errors: ErrorLocations, place: KeyPath, section: TokenSection) -> TokenSource:
+def _token(
+    job: LoadedJob, errors: ErrorLocations, place: KeyPath, section: TokenSection
+) -> TokenSource:
     if (section.file is None) == (section.env is None):
-        errors.refuse(place, "needs exactly one source for the token; give either file or env")
+        errors.reject(place, "needs exactly one source for the token; give either file or env")
     text = None if section.env is None else job.environment.get(section.env)
     if section.env is not None and not text:
-        errors.refuse(
+        errors.reject(
             # Do not quote the name, which may be the token itself.
             (*place, "env"),
             "names an environment variable that is not set; set it, or correct the name",
@@ -61,14 +63,14 @@ def token_variables(settings: JobSettings) -> list[str]:
 def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
     host, port = host_and_port(listen)
     if port > LAST_PORT:
-        errors.refuse(
+        errors.reject(
             (section, "listen"),
             f"found port {port}; ports end at {LAST_PORT}: choose a lower one, or 0 for any free one",
         )
     return host, port
 
 
-def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
+def admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None:
     """Return the resolved admin section, or None if it is off. Raises JobFileError."""
     section = job.settings.admin
     if section is None:
@@ -76,7 +78,7 @@ def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
     host, port = _address(errors, "admin", section.listen)
     missing = [name for name in ("tokens", "tls") if not getattr(section, name)]
     if missing and not is_loopback(host):
-        errors.refuse(
+        errors.reject(
             ("admin", "listen"),
             f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
             f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
@@ -84,14 +86,14 @@ def admin_section(job: Job, errors: ErrorLocations) -> AdminSection | None:
     return replace(section, host=host, port=port, **access(job, errors, "admin", section))
 
 
-def status_page_section(job: Job, errors: ErrorLocations) -> StatusPageSection | None:
+def status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
     """Return the resolved status_page section, or None if it is off. Raises JobFileError."""
     section = job.settings.status_page
     if section is None:
         return None
     host, port = _address(errors, "status_page", section.listen)
     if not section.tokens and not is_loopback(host):
-        errors.refuse(
+        errors.reject(
             ("status_page", "listen"),
             f"found {section.listen}, which other machines reach: add status_page.tokens, or listen on "
             f"127.0.0.1:{port}",

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.job.bases import StoredBases
+from trilith.job.base_models import StoredBases
 from trilith.job.defaults import Defaults
 from trilith.job.document import url_or_path
 from trilith.job.job_file import parse_job
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
 
 # A placeholder for the tokens of services that are never started.
 _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
-def base_source(job: Job, errors: ErrorLocations) -> ModelSource | None:
+def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
     """Read the base model's job file, or return None if there is no base. Raises JobFileError."""
     section = job.settings.base
     if section is None:
@@ -37,13 +37,13 @@ def base_source(job: Job, errors: ErrorLocations) -> ModelSource | None:
     try:
         text = file.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        errors.refuse(("base", "job"), f"{file} cannot be read: {error}")
+        errors.reject(("base", "job"), f"{file} cannot be read: {error}")
     store = None if section.store is None else url_or_path(section.store, job.document.folder)
     return ModelSource("", text, str(file), str(file.parent), store)
 
 
 def bases_of(
-    job: Job,
+    job: LoadedJob,
     errors: ErrorLocations,
     resolve: Callable[..., Plan],
     source: ModelSource | None = None,
@@ -62,7 +62,7 @@ def bases_of(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
     if other.settings.base is not None:
-        errors.refuse(("base", "job"), f"job {other.name} has a base itself; bases cannot nest")
+        errors.reject(("base", "job"), f"job {other.name} has a base itself; bases cannot nest")
     # None of the base job's services start here.
     tokens = dict.fromkeys(token_variables(other.settings), _NO_TOKEN)
     plan = resolve(
@@ -71,7 +71,7 @@ def bases_of(
         store=source.store,
     )
     if plan.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
-        errors.refuse(
+        errors.reject(
             ("base", "job"),
             f"job {other.name} predicts something else: both jobs need a single label with the same loss",
         )
@@ -81,22 +81,22 @@ def bases_of(
     return bases
 
 
-def _check_job(job: Job, errors: ErrorLocations) -> None:
+def _check_job(job: LoadedJob, errors: ErrorLocations) -> None:
     settings = job.settings
     if not settings.model.by_example or settings.model.has_layers:
         shallow = [name for name, one in MODELS.items() if one.by_example and not one.has_layers]
-        errors.refuse(
+        errors.reject(
             ("model", "kind"),
             f"found {settings.model.kind}; a model on top of a base model must be "
             f"{' or '.join(shallow)}: put layers into the base",
         )
     if settings.labels is not None:
-        errors.refuse(("labels",), "base supports only one label; leave out labels or base")
+        errors.reject(("labels",), "base supports only one label; leave out labels or base")
     if settings.train.initial_bias is not None:
-        errors.refuse(("train", "initial_bias"), "cannot be combined with base; leave it out")
+        errors.reject(("train", "initial_bias"), "cannot be combined with base; leave it out")
     for name in ("processes", "parts"):
         if getattr(settings.serve, name) > 1:
-            errors.refuse(
+            errors.reject(
                 ("serve", name),
                 f"found {getattr(settings.serve, name)}; with a base model, each server has one process "
                 "and all embeddings: leave it out, and raise replicas",

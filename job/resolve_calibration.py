@@ -11,37 +11,37 @@ import pyarrow as pa
 from trilith.job.defaults import Defaults
 from trilith.job.problems import did_you_mean
 from trilith.model.features import Categorical
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.platt import PlattScaling, scaled
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
 
 
 def with_calibration(
-    job: Job, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
+    job: LoadedJob, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
 ) -> Callable[[], Model]:
     """Wrap a model factory with calibration, if the job configures it. Raises JobFileError."""
     section = job.settings.calibration
     if section is None:
         return make_model
     if job.settings.base is not None:
-        errors.refuse(
+        errors.reject(
             ("calibration",), "cannot be combined with a base model; leave one of them out"
         )
     loss = Defaults(job).loss
     if loss.heads or loss.name != "logistic":
-        errors.refuse(
+        errors.reject(
             ("calibration",),
             "needs a single label that is 0 or 1, with logistic loss; leave it out",
         )
     if (section.by is None) != (not section.values):
-        errors.refuse(
+        errors.reject(
             ("calibration",),
             "needs both by and values to calibrate per segment; set both, or neither",
         )
@@ -50,7 +50,7 @@ def with_calibration(
     plain = {one.name: one for one in features.features if isinstance(one, Categorical)}
     feature = plain.get(section.by)
     if feature is None:
-        errors.refuse(
+        errors.reject(
             ("calibration", "by"),
             f"found {section.by}, which is not a categorical "
             f"feature{did_you_mean(section.by, sorted(plain))}",
@@ -59,10 +59,12 @@ def with_calibration(
     for value in section.values:
         column = pa.RecordBatch.from_pydict({feature.column: [value]})
         fids.update(
-            feature.extract(Rows(column, np.zeros(1, np.int64), features.missing), {}).fids.tolist()
+            feature.extract(
+                InputRows(column, np.zeros(1, np.int64), features.missing), {}
+            ).fids.tolist()
         )
     if len(fids) < len(section.values):
-        errors.refuse(("calibration", "values"), "has a value twice; leave one of them out")
+        errors.reject(("calibration", "values"), "has a value twice; leave one of them out")
     return partial(
         scaled, make_model, PlattScaling(section.by, tuple(sorted(fids)), section.memory)
     )

@@ -11,7 +11,7 @@ from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
-from trilith.model.features.statistics import believed
+from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.features.vector import EncodedText
 from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from trilith.job.document import ErrorLocations
     from trilith.job.event_source import UniqueSection
     from trilith.job.feature_slots import FeatureSlots
-    from trilith.job.job_file import Job
-    from trilith.job.plan import Learned
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.ps.features import Features
@@ -52,10 +52,10 @@ _EVENT_TIMES: Mapping[str, tuple[str, str]] = {
 
 
 def feature_spec(
-    job: Job,
+    job: LoadedJob,
     slots: FeatureSlots,
     errors: ErrorLocations,
-    learned: Learned | None = None,
+    learned: TrainedModel | None = None,
     stored: Features | None = None,
 ) -> FeatureSpec:
     """Build the features with the given order and slots. Raises JobFileError.
@@ -72,20 +72,20 @@ def feature_spec(
     for place, section in enumerate(sections):
         path = ("features", place)
         if section.name in names[:place]:
-            errors.refuse(
+            errors.reject(
                 (*path, "name"), f"found {section.name} twice; give every feature a name of its own"
             )
         with errors.located_at(*path):
             feature = section.feature(slots.slots[place], is_unscaled=section.name in unscaled)
         for unknown in (name for name in feature.members if name not in names):
             key = next((key for key, value in section if value == unknown), "of")
-            errors.refuse(
+            errors.reject(
                 (*path, key),
                 f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
                 f"{', '.join(name for name in names if name != section.name)}",
             )
         if feature.reads == "time" and not has_calendar(job):
-            errors.refuse(
+            errors.reject(
                 (*path, "kind"),
                 f"found {section.kind}, but events have no time of day; add event_time: "
                 "{column: ..., unit: s}, or leave the feature out",
@@ -96,7 +96,7 @@ def feature_spec(
             and feature.separator is None
             and job.settings.source.format in _WITHOUT_LISTS
         ):
-            errors.refuse(
+            errors.reject(
                 path,
                 f"{section.name} has no separator, and {job.settings.source.format} files have no "
                 'lists; set one, such as separator: "|", or separator: "," for lists written by '
@@ -122,13 +122,15 @@ def feature_spec(
         )
 
 
-def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations) -> str | None:
+def _recommended(
+    job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
+) -> str | None:
     """Return the item feature for top-k retrieval, or None if it is off. Raises JobFileError."""
     settings, path = job.settings, ("serve", "recommend")
     if settings.serve.recommend is None:
         return None
     if settings.serve.parts > 1:
-        errors.refuse(path, "needs all embeddings in each server; leave serve.parts out")
+        errors.reject(path, "needs all embeddings in each server; leave serve.parts out")
     held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
     allowed = [
         one.name
@@ -140,7 +142,7 @@ def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations
     ]
     item = settings.serve.recommend.item
     if item not in allowed:
-        errors.refuse(
+        errors.reject(
             (*path, "item"),
             f"found {item}, which is not a categorical feature that requests "
             f"carry{did_you_mean(item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
@@ -148,7 +150,7 @@ def _recommended(job: Job, features: Collection[Feature], errors: ErrorLocations
     return item
 
 
-def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
+def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
     found = []
     for name, section in (job.settings.computed or {}).items():
         with errors.located_at("computed", name):
@@ -157,7 +159,7 @@ def _computed(job: Job, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
     return tuple(found)
 
 
-def _unscaled(learned: Learned, names: Sequence[str]) -> Collection[str]:
+def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
     """Return the numeric features that the store trained without scaling.
 
     Stores that do not record feature names predate scaling, so all of their features are unscaled.
@@ -168,7 +170,7 @@ def _unscaled(learned: Learned, names: Sequence[str]) -> Collection[str]:
     return {one.name for one in stored if dict(one.settings).get("scale") == "1"}
 
 
-def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
+def named_features(job: LoadedJob, features: FeatureSpec) -> tuple[ValueFeature, ...]:
     """Return the features whose original ID strings are stored."""
     wanted = {
         section.name for section in job.settings.features if getattr(section, "keep_names", False)
@@ -180,11 +182,11 @@ def named_features(job: Job, features: FeatureSpec) -> tuple[ValueFeature, ...]:
     )
 
 
-def draws_negatives(job: Job) -> bool:
+def draws_negatives(job: LoadedJob) -> bool:
     return job.settings.negatives is not None and job.settings.negatives.draw is not None
 
 
-def heads_of(job: Job) -> tuple[Head, ...]:
+def heads_of(job: LoadedJob) -> tuple[Head, ...]:
     """Return the heads of a multi-label model, or () for a single label."""
     return tuple(
         Head(section.name or section.column, LOSSES[section.loss], section.weight)
@@ -192,7 +194,7 @@ def heads_of(job: Job) -> tuple[Head, ...]:
     )
 
 
-def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
+def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
     if job.settings.labels is not None:
         return _head_labels(job, errors)
@@ -201,7 +203,7 @@ def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     maker = next((name for name in makers if explode and getattr(explode, name)), None)
     if section is not None:
         if maker is not None and section.column != LABEL:
-            errors.refuse(
+            errors.reject(
                 ("label", "column"),
                 f"found {section.column}, but explode.{maker} gives the column label; keep one of them",
             )
@@ -210,7 +212,7 @@ def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
         return LabelSpec(LABEL)
     column = _LABELS.get(job.settings.source.format)
     if column is None:
-        errors.refuse(
+        errors.reject(
             ("label",),
             "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
             'column and a rule (label: {column: rating, positive_if: ">= 4"})',
@@ -218,16 +220,16 @@ def label_of(job: Job, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     return LabelSpec(column)
 
 
-def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
+def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
     settings, heads = job.settings, heads_of(job)
     for name in ("label", "negatives"):
         if getattr(settings, name) is not None:
-            errors.refuse(
+            errors.reject(
                 (name,), "is for jobs with one label, but labels are given; keep one of them"
             )
     for name, table in settings.tables.items():
         if isinstance(table.optimizer, Kalman):
-            errors.refuse(
+            errors.reject(
                 ("tables", name, "optimizer"),
                 "found kalman, which supports only one label; leave it out, or choose another optimizer",
             )
@@ -235,7 +237,7 @@ def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
     specs = []
     for place, section in enumerate(settings.labels or ()):
         if names.index(names[place]) < place:
-            errors.refuse(
+            errors.reject(
                 ("labels", place, "name"),
                 f"found {names[place]} twice; give every label a name of its own",
             )
@@ -245,7 +247,7 @@ def _head_labels(job: Job, errors: ErrorLocations) -> HeadLabels:
 
 
 def explode_of(
-    job: Job, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
+    job: LoadedJob, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
 ) -> ExplodeSpec | None:
     """Return how records expand into several examples, or None if they do not. Raises JobFileError.
 
@@ -256,7 +258,7 @@ def explode_of(
         return None
     source = job.settings.source.format
     if section.separator is None and source in _WITHOUT_LISTS:
-        errors.refuse(
+        errors.reject(
             ("explode",),
             f'has no separator, and {source} files have no lists; set one, such as separator: "|"',
         )
@@ -268,14 +270,14 @@ def explode_of(
         section,
         lists=lists,
         missing=features.missing,
-        optional=believed(features.statistics),
+        optional=logged_statistic_columns(features.statistics),
         whole=whole,
     )
     shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
     return replace(spec, repeated=tuple(shared))
 
 
-def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
+def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
     """Return the event time of the job or its source format, or else record order. Raises JobFileError."""
     section = job.settings.event_time
     if section is None:
@@ -283,15 +285,15 @@ def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClo
         return OffsetClock() if known is None else EventTimeSpec(*known)
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
-        errors.refuse((*path, "format"), "cannot be combined with unit; keep one of them")
+        errors.reject((*path, "format"), "cannot be combined with unit; keep one of them")
     if (section.column is None) == (section.records_per_s is None):
-        errors.refuse(
+        errors.reject(
             path,
             "give either column, or records_per_s to use the order of the records as time",
         )
     if section.records_per_s is not None:
         if (section.unit, section.format, section.zone) != (None, None, None):
-            errors.refuse(
+            errors.reject(
                 path, "unit, format and zone describe a column; leave them out, or give column"
             )
         return OffsetClock(step_us=max(1, round(1e6 / section.records_per_s)))
@@ -301,12 +303,12 @@ def event_time_of(job: Job, errors: ErrorLocations) -> EventTimeSpec | OffsetClo
         )
 
 
-def has_clock(job: Job) -> bool:
+def has_clock(job: LoadedJob) -> bool:
     """Return whether events have a time, from a column or from a configured record rate."""
     return job.settings.event_time is not None or job.settings.source.format in _EVENT_TIMES
 
 
-def has_calendar(job: Job) -> bool:
+def has_calendar(job: LoadedJob) -> bool:
     """Return whether events have a time of day, which needs a timestamp column."""
     section = job.settings.event_time
     return has_clock(job) and (section is None or section.column is not None)
@@ -315,31 +317,31 @@ def has_calendar(job: Job) -> bool:
 _KEY = ("source", "unique")
 
 
-def unique_events(job: Job, errors: ErrorLocations) -> UniqueEvents | None:
+def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None:
     """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
     if settings.stages is not None and getattr(settings.stages.history, "unique", None):
-        errors.refuse(
+        errors.reject(
             ("stages", "history", "unique"),
             "applies to the whole stream: set it in source, and leave it out here",
         )
     if section is None:
         return None
     if section.column in (settings.computed or {}):
-        errors.refuse(
+        errors.reject(
             _KEY, f"found {section.column}, which is computed; name a column of the records"
         )
     is_timed = has_clock(job)
     if "within" in section.model_fields_set:
         if not is_timed:
-            errors.refuse(
+            errors.reject(
                 (*_KEY, "within"),
                 "is a duration in event time, but events have no time; add event_time: {column: ...}, or leave within "
                 "out to remember every event",
             )
         if section.within < 1:
-            errors.refuse((*_KEY, "within"), "is below a second; set it to 1s or more")
+            errors.reject((*_KEY, "within"), "is below a second; set it to 1s or more")
     draw = None if settings.negatives is None else settings.negatives.draw
     return UniqueEvents(
         section.column,

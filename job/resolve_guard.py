@@ -9,29 +9,29 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.model.checks import ColumnCheckSection
     from trilith.worker.guard.settings import GuardSection
 
 _LEAST_WINDOW_S = 1.0
 
 
-def guard_of(job: Job, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
+def guard_of(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
     """Return the guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
     if section is None:
         return None
     if not timed:
         if {*(job.document.at(("guard",)) or ())} - {"columns"}:
-            errors.refuse(
+            errors.reject(
                 ("guard",),
                 "compares windows of event time, and these events have no time: set event_time, or guard: off",
             )
         return None
     if section.window_s < _LEAST_WINDOW_S:
-        errors.refuse(("guard", "window"), "found less than 1s; set it to 1s or more, 5m is usual")
+        errors.reject(("guard", "window"), "found less than 1s; set it to 1s or more, 5m is usual")
     if section.on_alarm == "roll_back" and job.settings.store is None:
-        errors.refuse(
+        errors.reject(
             ("guard", "on_alarm"),
             "found roll_back, which goes back to a checkpoint: add store: {url: ...}, or set it to hold",
         )
@@ -39,20 +39,20 @@ def guard_of(job: Job, errors: ErrorLocations, *, timed: bool) -> GuardSection |
         url = urlsplit(section.webhook)
         if url.scheme not in ("http", "https") or not url.hostname:
             # Do not quote the URL, which may be a secret.
-            errors.refuse(("guard", "webhook"), "must be a URL starting with https:// or http://")
+            errors.reject(("guard", "webhook"), "must be a URL starting with https:// or http://")
     return section
 
 
-def column_checks(job: Job, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
+def column_checks(job: LoadedJob, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
     """Return the guard's value checks by column. Raises JobFileError."""
     section = job.settings.guard
     checks = {} if section is None else section.columns
     for name, check in checks.items():
         if check.min is not None and check.max is not None and check.min > check.max:
-            errors.refuse(
+            errors.reject(
                 ("guard", "columns", name, "min"),
                 f"found {check.min:g}, above max ({check.max:g}); lower min or raise max",
             )
         if check.min is None and check.max is None and not check.required:
-            errors.refuse(("guard", "columns", name), "checks nothing; set min, max or required")
+            errors.reject(("guard", "columns", name), "checks nothing; set min, max or required")
     return checks

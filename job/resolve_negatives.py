@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import Source
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
 
 
-def sampling_of(job: Job) -> NegativeSampling | None:
+def sampling_of(job: LoadedJob) -> NegativeSampling | None:
     """Return the negative sampling settings, or None if all negatives are kept."""
     section = job.settings.negatives
     if section is None or section.keep == 1:
@@ -25,21 +25,21 @@ def sampling_of(job: Job) -> NegativeSampling | None:
     return NegativeSampling(section.keep, section.correction)
 
 
-def check_negatives(job: Job, errors: ErrorLocations) -> None:
+def check_negatives(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if the job cannot downsample or generate negatives as configured."""
     section, label = job.settings.negatives, job.settings.label
     if section is None:
         return
     if job.settings.labels is not None:
-        errors.refuse(
+        errors.reject(
             ("negatives",),
             "cannot be combined with labels, because a negative for one label may be a positive for "
             "another; leave negatives out, or use a single label",
         )
     if section.keep < 1 and not job.settings.model.predicts:
-        errors.refuse(("negatives", "keep"), "is for models that predict; leave it out")
+        errors.reject(("negatives", "keep"), "is for models that predict; leave it out")
     if section.keep < 1 and label is not None and label.loss != "logistic":
-        errors.refuse(
+        errors.reject(
             ("negatives", "keep"),
             f"found {section.keep:g}, but the loss {label.loss} depends on the number of negatives: "
             "leave keep out, or set label.loss to logistic",
@@ -47,19 +47,19 @@ def check_negatives(job: Job, errors: ErrorLocations) -> None:
     if section.draw is None:
         return
     if job.settings.explode is not None:
-        errors.refuse(
+        errors.reject(
             ("negatives", "draw"),
             "cannot be combined with explode, which already yields negatives; keep one of them",
         )
     if label is not None and label.column != LABEL:
-        errors.refuse(
+        errors.reject(
             ("label", "column"),
             f"found {label.column}, but negatives.draw gives the column {LABEL}; leave label out",
         )
 
 
 def open_with_negatives(
-    job: Job,
+    job: LoadedJob,
     columns: Sequence[str],
     errors: ErrorLocations,
     *,

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
-    from trilith.job.operator_sections import ClusterSection, NeedsSection
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.operator_sections import ClusterSection, ResourcesSection
     from trilith.job.plan import Plan
     from trilith.job.train_section import TrainSection
     from trilith.serving.config import ServingConfig
@@ -41,7 +41,7 @@ _NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class ProcessCounts:
     """Process counts that override the job file. None keeps the job file's value."""
 
     shards: int | None = None
@@ -50,7 +50,7 @@ class Spread:
     replicas: int | None = None
 
 
-def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSection:
+def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> TrainSection:
     """Resolve the train section. `timed` means that events have timestamps. Raises JobFileError."""
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
@@ -70,18 +70,18 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
             heads=heads if loss.heads else (),
         )
     if train.initial_bias is not None and (loss.of_numbers or loss.heads):
-        errors.refuse(
+        errors.reject(
             ("train", "initial_bias"),
             f"found {train.initial_bias}, but with label.loss {loss.name} predictions begin at the mean of the labels "
             "so far; leave it out",
         )
     if train.max_wait_s < 1:
-        errors.refuse(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
+        errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.max_jump_s == 0:
-        errors.refuse(("train", "max_jump"), "found 0; set it above 0, or to null for any jump")
+        errors.reject(("train", "max_jump"), "found 0; set it above 0, or to null for any jump")
     stages, source = job.settings.stages, job.settings.source
     if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
-        errors.refuse(
+        errors.reject(
             ("train", "replay"),
             "cannot be used with a Kafka source, because replay needs a second reader; write the "
             "examples to a log (join, or `trilith events append`) and train on that, or leave replay "
@@ -105,7 +105,9 @@ def train_section(job: Job, errors: ErrorLocations, *, timed: bool) -> TrainSect
     )
 
 
-def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None) -> ServingConfig:
+def serve_section(
+    job: LoadedJob, errors: ErrorLocations, replicas: int | None = None
+) -> ServingConfig:
     """Resolve the serve section. Raises JobFileError.
 
     replicas: Overrides the job's total number of replicas, over all parts.
@@ -113,13 +115,13 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
     if serve.parts > 1 and serve.processes > 1:
-        errors.refuse(
+        errors.reject(
             ("serve", "processes"),
             f"found {serve.processes}; with serve.parts, each server has one process: leave it out, and "
             "raise serve.replicas",
         )
     if serve.sync_interval_s == 0:
-        errors.refuse(("serve", "sync_interval"), "found 0; set it above 0, 1s is usual")
+        errors.reject(("serve", "sync_interval"), "found 0; set it above 0, 1s is usual")
     host, port = host_and_port(serve.listen)
     metrics_host, metrics_port = (
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
@@ -127,7 +129,7 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
     http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
     for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
         if first + replicas - 1 > LAST_PORT:
-            errors.refuse(
+            errors.reject(
                 ("serve", key),
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
@@ -152,7 +154,7 @@ def serve_section(job: Job, errors: ErrorLocations, replicas: int | None = None)
     return found
 
 
-def _check_impressions(job: Job, errors: ErrorLocations) -> None:
+def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if impressions cannot be logged as configured."""
     section = job.settings.serve.impressions
     if section is None:
@@ -160,19 +162,19 @@ def _check_impressions(job: Job, errors: ErrorLocations) -> None:
     join = job.settings.join
     kafka = None if join is None else join.kafka
     if job.settings.events is None and kafka is None:
-        errors.refuse(
+        errors.reject(
             ("serve", "impressions"),
             "needs a place to write the stream: add events: {path: events}, or join.kafka for a topic",
         )
     columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
     if section.item is not None and section.item not in columns:
-        errors.refuse(
+        errors.reject(
             ("serve", "impressions", "item"),
             f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
         )
     taken = sorted(RESERVED & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
     if taken:
-        errors.refuse(
+        errors.reject(
             ("serve", "impressions"),
             f"a feature reads a column {taken[0]}, which is a reserved name in a stream of impressions; "
             + ("set item: item, or rename it" if taken == [ITEM] else "rename it"),
@@ -180,7 +182,7 @@ def _check_impressions(job: Job, errors: ErrorLocations) -> None:
 
 
 def impressions_topic(
-    job: Job, errors: ErrorLocations
+    job: LoadedJob, errors: ErrorLocations
 ) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
     """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
     section, join = job.settings.serve.impressions, job.settings.join
@@ -189,7 +191,9 @@ def impressions_topic(
     return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
 
 
-def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> StoreSection | None:
+def store_section(
+    job: LoadedJob, errors: ErrorLocations, url: str | None = None
+) -> StoreSection | None:
     """Resolve the store section, or return None if the job has no store. Raises JobFileError.
 
     url: Overrides the job's store. A path is relative to the working directory.
@@ -197,31 +201,31 @@ def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> S
     section = job.settings.store
     if url is not None:
         if not url:
-            errors.refuse(("store", "url"), "is empty; name a folder or a URL, or leave it out")
+            errors.reject(("store", "url"), "is empty; name a folder or a URL, or leave it out")
         url_or_path(url, Path.cwd())  # rejects an invalid path before it enters the section
         section = StoreSection(url) if section is None else replace(section, url=url)
     if section is None:
         return None
     if is_almost_a_url(section.url):
-        errors.refuse(("store", "url"), f"found {printable_url(section.url)}, which {ALMOST_A_URL}")
+        errors.reject(("store", "url"), f"found {printable_url(section.url)}, which {ALMOST_A_URL}")
     interval_s = job.settings.serve.sync_interval_s
     every_s = section.interval_s(interval_s)
     if every_s < interval_s or every_s == 0:
-        errors.refuse(
+        errors.reject(
             ("store", "checkpoint_every"),
             f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
             f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
         )
     for name, limit in as_written(section.keep).items():
         if limit == 0:
-            errors.refuse(
+            errors.reject(
                 ("store", "keep", name),
                 "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
                 "limit",
             )
     memory_bytes = section.compact_after.memory_bytes
     if memory_bytes < _LEAST_COMPACTOR_BYTES:
-        errors.refuse(
+        errors.reject(
             ("store", "compact_after", "memory"),
             f"found {memory_bytes} bytes; set it to 1MiB or more, 512MiB is usual",
         )
@@ -230,7 +234,7 @@ def store_section(job: Job, errors: ErrorLocations, url: str | None = None) -> S
 
 
 def init_section(
-    job: Job, errors: ErrorLocations, store: StoreSection | None, url: str | None
+    job: LoadedJob, errors: ErrorLocations, store: StoreSection | None, url: str | None
 ) -> InitFromSection | None:
     """Resolve the checkpoint that warm-starts a new model, or return None. Raises JobFileError.
 
@@ -247,12 +251,12 @@ def init_section(
     else:
         return None
     if store is None:
-        errors.refuse(
+        errors.reject(
             ("init_from",),
             "needs a store to copy the initial weights into; add store: {url: ...}",
         )
     if os.path.realpath(plan.url) == os.path.realpath(store.url):
-        errors.refuse(
+        errors.reject(
             ("init_from", "store"),
             "is the job's own store, from which it resumes automatically; give the new model a store "
             "of its own, or leave init_from out",
@@ -261,19 +265,19 @@ def init_section(
 
 
 def cluster_section(
-    job: Job, errors: ErrorLocations, spread: Spread | None = None
+    job: LoadedJob, errors: ErrorLocations, spread: ProcessCounts | None = None
 ) -> ClusterSection:
     """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
     section, train = job.settings.cluster, job.settings.train
     if spread is not None and train.grain == "example":
-        errors.refuse(
+        errors.reject(
             ("train", "grain"),
             "found example; per-example updates need a single shard in the same process, but on a "
             "cluster each shard has its own process: set grain: batch, or run without --cluster",
         )
-    wanted = spread or Spread()
+    wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
-        errors.refuse(("cluster", "start_timeout"), "found 0; set it above 0, 60s is usual")
+        errors.reject(("cluster", "start_timeout"), "found 0; set it above 0, 60s is usual")
     _check_resources(section, errors)
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
@@ -288,25 +292,25 @@ def cluster_section(
 def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
     """Raise JobFileError if the job cannot run on a cluster."""
     if plan.store is None:
-        errors.refuse(
+        errors.reject(
             ("store",),
             "is missing; on a cluster, failed processes recover from the checkpoint store: add store: "
             "{url: ...} that every machine reaches, or give --store URL",
         )
     if plan.store.url.startswith("memory:"):
-        errors.refuse(
+        errors.reject(
             ("store", "url"),
             f"found {printable_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
             "machine must reach the store: name a shared folder, s3://... or the like",
         )
     if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
-        errors.refuse(
+        errors.reject(
             ("events", "listen"),
             f"found {plan.events.listen}; on a cluster the service must keep its port across restarts: "
             "give it a port, 8600 is usual",
         )
     if plan.events is not None and plan.streams != plan.events.folder:
-        errors.refuse(
+        errors.reject(
             ("join", "path"),
             f"differs from events.path, {plan.events.folder}, which the job's processes read on a "
             "cluster: leave it out",
@@ -320,10 +324,10 @@ def _store_url(folder: Path, text: str) -> str:
 
 def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
     for role in fields(section.resources):
-        needs: NeedsSection = getattr(section.resources, role.name)
+        needs: ResourcesSection = getattr(section.resources, role.name)
         for name in needs.custom:
             if name in _NAMED_RESOURCES:
-                errors.refuse(
+                errors.reject(
                     ("cluster", "resources", role.name, "custom", name),
                     f"is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
                 )

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
     from trilith.job.document import ErrorLocations, KeyPath
     from trilith.job.features import Admission
-    from trilith.job.job_file import Job
-    from trilith.job.plan import Learned
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.admission import Admission as AdmissionPolicy
@@ -50,12 +50,12 @@ _MOST_BATCH_FLOATS = 1 << 32
 
 
 def shard_specs(
-    job: Job,
+    job: LoadedJob,
     features: FeatureSpec,
     model: Model,
     shards: int,
     errors: ErrorLocations,
-    learned: Learned | None = None,
+    learned: TrainedModel | None = None,
 ) -> tuple[ShardSpec, ...]:
     """Return one specification per shard. Raises JobFileError.
 
@@ -109,7 +109,7 @@ def shard_specs(
 
 
 def _check_sizes(
-    job: Job,
+    job: LoadedJob,
     features: FeatureSpec,
     model: Model,
     dense: Sequence[DenseSpec],
@@ -118,7 +118,7 @@ def _check_sizes(
     """Reject models and batches that are too large for any machine, even if each setting is valid."""
     weights = sum(variable.size for variable in dense)
     if weights > _MOST_DENSE_FLOATS:
-        errors.refuse(
+        errors.reject(
             ("model",),
             f"has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are possible: "
             "lower hidden, rank or dim",
@@ -128,18 +128,18 @@ def _check_sizes(
     batch_size = Defaults(job).batch_size
     floats = batch_size * (tabled * model.row_width + layers)
     if floats > _MOST_BATCH_FLOATS:
-        errors.refuse(
+        errors.reject(
             ("train", "batch_size"),
             f"found {batch_size:,}; a batch of this model would take "
             f"{floats:,} floats, and at most {_MOST_BATCH_FLOATS:,} are possible: lower it",
         )
 
 
-def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> None:
+def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> None:
     known = {*job.settings.tables, "default"}
     for place, section in enumerate(job.settings.features):
         if isinstance(section, FidFeatureSection) and section.table not in known:
-            errors.refuse(
+            errors.reject(
                 ("features", place, "table"),
                 f"found {section.table}, which is not a table"
                 f"{did_you_mean(section.table, known)}; add it to tables, or use one of "
@@ -147,17 +147,17 @@ def _check_tables(job: Job, features: FeatureSpec, errors: ErrorLocations) -> No
             )
     for name in job.settings.tables:
         if name_tables_in([name]):
-            errors.refuse(
+            errors.reject(
                 ("tables", name), "is reserved for the table of kept names; choose another name"
             )
         if name not in features.tables:
-            errors.refuse(
+            errors.reject(
                 ("tables", name),
                 f"no feature is in this table; give a feature table: {name}, or leave the table out",
             )
 
 
-def _with_reserved(table: TableSpec, learned: Learned | None, reserved: Features) -> TableSpec:
+def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Features) -> TableSpec:
     """Keep the rows of removed features under their previous TTL."""
     if learned is None or not reserved:
         return table
@@ -173,7 +173,7 @@ def _with_reserved(table: TableSpec, learned: Learned | None, reserved: Features
 
 
 def _table_spec(
-    job: Job,
+    job: LoadedJob,
     features: FeatureSpec,
     name: str,
     model: Model,
@@ -189,13 +189,13 @@ def _table_spec(
     optimizer = defaults.row_optimizer(name, features.layout)
     if job.settings.train.grain == "example" and not isinstance(optimizer, Kalman):
         if not job.settings.model.is_linear:
-            errors.refuse(
+            errors.reject(
                 (*path, "optimizer"),
                 f"found {optimizer.name}; a factorization machine with per-example updates needs "
                 "kalman: leave the optimizer out, or set train.grain: batch",
             )
         if initializer.kind != "zeros":
-            errors.refuse(
+            errors.reject(
                 (*path, "initializer"),
                 f"found {initializer.kind}; per-example updates start from zeros: set kind: zeros, "
                 "leave the initializer out, or set train.grain: batch",
@@ -225,43 +225,45 @@ def _table_spec(
 
 
 def _check_uncertainty(
-    job: Job, model: Model, optimizer: Optimizer, errors: ErrorLocations
+    job: LoadedJob, model: Model, optimizer: Optimizer, errors: ErrorLocations
 ) -> None:
     """Reject serve.uncertainty for models that cannot estimate it."""
     path = ("serve", "uncertainty")
     loss = Defaults(job).loss
     if loss.heads or loss.of_numbers:
-        errors.refuse(path, "needs a single label that is 0 or 1; leave it out")
+        errors.reject(path, "needs a single label that is 0 or 1; leave it out")
     if not model.leading_zeros:
-        errors.refuse(
+        errors.reject(
             path,
             f"needs a linear weight for each ID, which model kind {job.settings.model.kind} does not "
             "have; leave it out, or use logistic, fm or deepfm",
         )
     if optimizer.evidence(np.ones((1, optimizer.state_width(1)), np.float32)) is None:
-        errors.refuse(
+        errors.reject(
             path,
             f"needs an optimizer that tracks each weight's confidence, which {optimizer.name} does not; "
             "use kalman, ftrl or adagrad, or leave it out",
         )
 
 
-def _check_table(job: Job, section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:
+def _check_table(
+    job: LoadedJob, section: TableSection, path: KeyPath, errors: ErrorLocations
+) -> None:
     if section.on_full == "evict" and section.capacity_rows is None:
-        errors.refuse(
+        errors.reject(
             (*path, "on_full"),
             "found evict, but the table has no limit; add capacity_rows, or leave on_full out",
         )
     if section.admission_window_s is None:
         return
     if not has_clock(job):
-        errors.refuse(
+        errors.reject(
             (*path, "admission_window"),
             "is a duration in event time, but events have no time; add event_time: {column: ...}, or "
             "leave it out",
         )
     if section.admission_window_s < 2:
-        errors.refuse(
+        errors.reject(
             (*path, "admission_window"), "is below 2s; set it to 2s or more, or leave it out"
         )
 
@@ -277,7 +279,7 @@ def _initializer(
 
 
 def _slot_policies(
-    job: Job, features: FeatureSpec, table: str, errors: ErrorLocations
+    job: LoadedJob, features: FeatureSpec, table: str, errors: ErrorLocations
 ) -> tuple[SlotPolicy, ...]:
     slot_of = {field.name: field.slot for field in features.layout.fields}
     policies: dict[int, SlotPolicy] = {}
@@ -293,7 +295,7 @@ def _slot_policies(
         if policy == plain[policy.slot]:
             continue
         if policies.setdefault(policy.slot, policy) != policy:
-            errors.refuse(
+            errors.reject(
                 path,
                 f"shares slot {policy.slot} with another feature that has another ttl, admission or "
                 "learning_rate; set these in one of them only, or give it a slot of its own",
@@ -302,22 +304,22 @@ def _slot_policies(
 
 
 def _check_feature(
-    job: Job, section: FidFeatureSection, path: KeyPath, errors: ErrorLocations
+    job: LoadedJob, section: FidFeatureSection, path: KeyPath, errors: ErrorLocations
 ) -> None:
     if section.ttl is not None:
         if not has_clock(job):
-            errors.refuse(
+            errors.reject(
                 (*path, "ttl"),
                 "is a duration in event time, but events have no time; add event_time: {column: ...}, "
                 "or event_time: {records_per_s: 1000} to count records, or leave ttl out",
             )
         if section.ttl < 1:
-            errors.refuse(
+            errors.reject(
                 (*path, "ttl"), "is below a second; set it to 1s or more, or leave it out"
             )
     admission = section.admission
     if admission is not None and (admission.after is None) == (admission.probability is None):
-        errors.refuse(
+        errors.reject(
             (*path, "admission"), "give either after: N or probability: P, or leave admission out"
         )
 
@@ -342,7 +344,7 @@ def _admission(section: Admission | None) -> AdmissionPolicy:
 
 
 def _fingerprint(
-    job: Job, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
+    job: LoadedJob, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
 ) -> str:
     """Return eight hex digits that hash all settings that define the meaning of the weights.
 

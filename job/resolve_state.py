@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
-    from trilith.job.plan import Learned
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
     from trilith.model.features import FeatureSpec
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
 
-def with_enrichers(job: Job, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
+def with_enrichers(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
     """Add the enrichers that the features need, ahead of the statistics. Raises JobFileError."""
     expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
@@ -40,7 +40,7 @@ def with_state_tables(
     shards: Sequence[ShardSpec],
     features: FeatureSpec,
     unique: UniqueEvents | None,
-    learned: Learned | None,
+    learned: TrainedModel | None,
 ) -> tuple[ShardSpec, ...]:
     """Add the tables of seen events and of enrichers.
 
@@ -70,23 +70,23 @@ def with_state_tables(
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
 
 
-def _check(job: Job, name: str, errors: ErrorLocations) -> None:
+def _check(job: LoadedJob, name: str, errors: ErrorLocations) -> None:
     """Reject settings under which a feature would not have the value that it had at event time."""
     train = job.settings.train
     path = ("features", [one.name for one in job.settings.features].index(name))
     if not has_clock(job):
-        errors.refuse(
+        errors.reject(
             path,
             f"{name} needs event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
         )
     if train.passes > 1:
-        errors.refuse(
+        errors.reject(
             path,
             f"{name} depends on the order of events, but train.passes: {train.passes} reads the stream again; remove "
             f"train.passes or {name}",
         )
     if train.replay is not None:
-        errors.refuse(
+        errors.reject(
             path,
             f"{name} depends on the order of events, but train.replay repeats old examples; remove train.replay or {name}",
         )

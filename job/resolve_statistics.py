@@ -6,25 +6,25 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import REQUEST
-from trilith.job.page_roles import Roles, roles_of, stored_roles
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_examples import has_clock, heads_of
-from trilith.model.features.statistic import VIEW, Counted, Statistic
+from trilith.job.slate_roles import SlateRoles, roles_of, stored_roles
+from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import (
     VIEWS,
     Statistics,
     StatisticsSection,
 )
 from trilith.model.slates import DRAWN_SLATE
-from trilith.ps.kernels.tallies import TICK_S
+from trilith.ps.kernels.counters import TICK_S
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
-    from trilith.job.page_roles import FirstRecords
-    from trilith.job.plan import Learned
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import TrainedModel
+    from trilith.job.slate_roles import FirstRecords
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
     from trilith.model.heads import HeadLabels
@@ -32,35 +32,38 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.spec import MetricsSpec
 
 _PATH = ("statistics",)
-_IN_PAGES: tuple[Context, ...] = ("", "lead", "rank")
+_IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
 
-def page_of(job: Job, metrics: MetricsSpec) -> str | None:
+def slate_column_of(job: LoadedJob, metrics: MetricsSpec) -> str | None:
     """Return the column that identifies a slate, or None if each record is its own slate."""
     if job.settings.explode is not None:
         return None
     return metrics.impression_column or (None if job.settings.join is None else REQUEST)
 
 
-def slate_columns(job: Job, metrics: MetricsSpec) -> tuple[str, ...]:
+def slate_columns(job: LoadedJob, metrics: MetricsSpec) -> tuple[str, ...]:
     """Return the columns that identify a record's slate; see FeatureSpec."""
-    column, negatives = metrics.impression_column or page_of(job, metrics), job.settings.negatives
+    column, negatives = (
+        metrics.impression_column or slate_column_of(job, metrics),
+        job.settings.negatives,
+    )
     drawn = () if negatives is None or negatives.draw is None else (DRAWN_SLATE,)
     return drawn if column is None else (column, *drawn)
 
 
 def with_statistics(
-    job: Job,
+    job: LoadedJob,
     features: FeatureSpec,
     label: LabelSpec | HeadLabels,
-    page: str | None,
+    slate: str | None,
     errors: ErrorLocations,
-    learned: Learned | None,
+    learned: TrainedModel | None,
     first_records: FirstRecords,
 ) -> FeatureSpec:
     """Add the statistics inputs to the features, if the job enables them. Raises JobFileError.
 
-    page: The column that identifies a slate.
+    slate: The column that identifies a slate.
     """
     given = job.settings.statistics
     if given is None:
@@ -70,7 +73,7 @@ def with_statistics(
     known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
     for at, name in enumerate(section.of or ()):
         if name not in known:
-            errors.refuse(
+            errors.reject(
                 (*_PATH, "of", at),
                 f"found {name}, which is not a feature with one ID per "
                 f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
@@ -79,21 +82,21 @@ def with_statistics(
     labels = tuple(heads or label.columns[:1])
     for at, window_s in enumerate(section.windows):
         if window_s % TICK_S:
-            errors.refuse(
+            errors.reject(
                 (*_PATH, "windows", at),
                 f"is {window_s:g} s; give an even number of seconds, 10 or more",
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
     measured = _measured(section.count, labels, errors)
-    is_paged = page is not None or job.settings.explode is not None
+    has_slates = slate is not None or job.settings.explode is not None
     if section.of is not None:
-        counted, inputs = _listed(section.of, labels, windows_s, is_paged=is_paged)
+        counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
     else:
         # Features that are fixed at inference time, such as the position, are neither items nor users.
         known = {name: one for name, one in known.items() if name not in features.held}
         stored = None if learned is None else stored_roles(learned, known)
-        roles = stored or roles_of(job, features, list(known.values()), page, first_records)
-        counted, inputs = _automatic(roles, labels, windows_s, is_paged=is_paged)
+        roles = stored or roles_of(job, features, list(known.values()), slate, first_records)
+        counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
     inputs = tuple(
         one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
     )
@@ -110,7 +113,7 @@ def _means(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
     """Yield each column's mean for each single ID, in the same slate contexts as its other inputs."""
-    contexts: dict[Counted, dict[Context, None]] = {}
+    contexts: dict[CounterKey, dict[Context, None]] = {}
     for one in inputs:
         if len(one.of.of) == 1:
             contexts.setdefault(one.of, {})[one.context] = None
@@ -125,7 +128,7 @@ def _measured(
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
     for at, name in enumerate(names or ()):
         if name not in outcomes:
-            errors.refuse(
+            errors.reject(
                 (*_PATH, "count", at),
                 f"found {name}, which is not a label{did_you_mean(name, outcomes)}; allowed: "
                 f"{', '.join(outcomes)}",
@@ -133,34 +136,34 @@ def _measured(
     return {outcomes[name] for name in names or outcomes}
 
 
-def _check(job: Job, errors: ErrorLocations) -> None:
+def _check(job: LoadedJob, errors: ErrorLocations) -> None:
     """Reject settings under which statistics would differ from their values at event time."""
     settings = job.settings
     if not has_clock(job):
-        errors.refuse(
+        errors.reject(
             _PATH, "need event time, but events have none; add event_time: {column: ..., unit: s}"
         )
     if settings.train.passes > 1:
-        errors.refuse(
+        errors.reject(
             _PATH,
             f"depend on the order of events, but train.passes: {settings.train.passes} reads the stream "
             "again; remove train.passes or statistics",
         )
     if settings.train.replay is not None:
-        errors.refuse(
+        errors.reject(
             _PATH,
             "depend on the order of events, but train.replay repeats old examples; remove train.replay "
             "or statistics",
         )
     if settings.negatives is not None and settings.negatives.draw is not None:
-        errors.refuse(
+        errors.reject(
             _PATH,
             "count real impressions, but drawn negatives were never shown; leave negatives.draw out",
         )
 
 
 def _inputs(
-    of: Counted,
+    of: CounterKey,
     measure: Measure,
     outcomes: Sequence[str],
     windows_s: Sequence[int] = (0,),
@@ -173,7 +176,7 @@ def _inputs(
 
 
 def _whole(
-    of: Counted, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
+    of: CounterKey, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
 ) -> Iterator[Statistic]:
     yield from _inputs(of, "count", (VIEW, *labels), windows_s, contexts)
     yield from _inputs(of, "rate", labels, windows_s, contexts)
@@ -182,26 +185,26 @@ def _whole(
 
 
 def _listed(
-    names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
-) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
-    contexts = _IN_PAGES if is_paged else ("",)
-    counted = tuple(Counted((name,)) for name in names)
+    names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
+) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
+    contexts = _IN_SLATES if has_slates else ("",)
+    counted = tuple(CounterKey((name,)) for name in names)
     inputs = [one for of in counted for one in _whole(of, labels, windows_s, contexts)]
-    return counted, (*inputs, *_sizes(is_paged=is_paged))
+    return counted, (*inputs, *_sizes(has_slates=has_slates))
 
 
-def _sizes(*, is_paged: bool) -> Iterator[Statistic]:
-    if is_paged:
-        yield Statistic(Counted(()), "count", VIEW, 0, "size")
+def _sizes(*, has_slates: bool) -> Iterator[Statistic]:
+    if has_slates:
+        yield Statistic(CounterKey(()), "count", VIEW, 0, "size")
 
 
 def _automatic(
-    roles: Roles, labels: Sequence[str], windows_s: Sequence[int], *, is_paged: bool
-) -> tuple[tuple[Counted, ...], tuple[Statistic, ...]]:
+    roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
+) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
     day = windows_s[max(len(windows_s) - 2, 0) :][:1]
     longest = windows_s[-1:]
-    if not is_paged:
-        counted = tuple(Counted((name,)) for name in roles.items)
+    if not has_slates:
+        counted = tuple(CounterKey((name,)) for name in roles.items)
         of_ids = [
             one
             for of in counted
@@ -213,28 +216,28 @@ def _automatic(
         return counted, tuple(of_ids)
     found: list[Statistic] = []
     for item in roles.items:
-        found += _whole(Counted((item,)), labels, windows_s, _IN_PAGES)
+        found += _whole(CounterKey((item,)), labels, windows_s, _IN_SLATES)
         for name in roles.shared:
-            pair = Counted((name, item))
+            pair = CounterKey((name, item))
             if name == roles.who:
                 found += _inputs(pair, "count", (VIEW, *labels), longest)
                 found += _inputs(pair, "rate", labels, longest)
                 found += _inputs(pair, "age", ("",))
                 found += _inputs(pair, "since", (VIEW,))
             else:
-                found += _inputs(pair, "count", labels, day, _IN_PAGES)
-                found += _inputs(pair, "rate", labels, day, _IN_PAGES)
+                found += _inputs(pair, "count", labels, day, _IN_SLATES)
+                found += _inputs(pair, "rate", labels, day, _IN_SLATES)
     if roles.who is not None:
-        who = Counted((roles.who,))
+        who = CounterKey((roles.who,))
         found += _inputs(who, "rate", labels, windows_s[-2:])
         found += _inputs(who, "count", (VIEW,), day)
         found += _inputs(who, "since", (VIEW, *labels))
         if roles.items:
-            after = Counted((roles.who, roles.items[0]), after=True)
-            found += _inputs(after, "count", labels[:1], day, _IN_PAGES)
-            found += _inputs(after, "count", labels[:1], longest, _IN_PAGES)
-            found += _inputs(after, "rate", labels[:1], longest, _IN_PAGES)
+            after = CounterKey((roles.who, roles.items[0]), after=True)
+            found += _inputs(after, "count", labels[:1], day, _IN_SLATES)
+            found += _inputs(after, "count", labels[:1], longest, _IN_SLATES)
+            found += _inputs(after, "rate", labels[:1], longest, _IN_SLATES)
             found += _inputs(after, "count", (VIEW,), longest)
     counted = tuple(dict.fromkeys(one.of for one in found))
     # With few windows, some inputs are duplicates.
-    return counted, (*dict.fromkeys(found), *_sizes(is_paged=True))
+    return counted, (*dict.fromkeys(found), *_sizes(has_slates=True))

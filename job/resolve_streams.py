@@ -15,14 +15,14 @@ from trilith.model.event_time import OffsetClock
 
 if TYPE_CHECKING:
     from trilith.job.document import ErrorLocations
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.job.join import JoinSection
 
 # The stream of feedback in a job without `join`.
 _ACTIONS = "actions"
 
 
-def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
+def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if a job that serves would take impressions or feedback, and never train on them."""
     settings = job.settings
     events, join, impressions = settings.events, settings.join, settings.serve.impressions
@@ -35,7 +35,7 @@ def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
     if not _reads_examples(job, join):
         path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
         wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
-        errors.refuse(
+        errors.reject(
             ("source",),
             f"does not read the examples that join writes, so feedback would never be trained on; set source: "
             f"{{format: {wanted}}}, or, if another program reads them, add {join.examples} to events.other_streams",
@@ -43,14 +43,14 @@ def check_feedback_path(job: Job, errors: ErrorLocations) -> None:
     made = {*join.labels, *(f"{name}_delay_us" for name, one in join.labels.items() if one.delay)}
     labels = _label_columns(job)
     if impressions is not None and labels and made.isdisjoint(labels):
-        errors.refuse(
+        errors.reject(
             ("label" if settings.labels is None else "labels",),
             f"found {', '.join(labels)}, but the joined examples have only the labels {', '.join(join.labels)}; use "
             "one of these, or add it to join.labels",
         )
 
 
-def missing_join(job: Job) -> str | None:
+def missing_join(job: LoadedJob) -> str | None:
     """Return the reason to reject feedback if the job logs impressions that it does not join, and declares no other reader."""
     settings, impressions = job.settings, job.settings.serve.impressions
     others = () if settings.events is None else settings.events.other_streams
@@ -67,23 +67,23 @@ def missing_join(job: Job) -> str | None:
 
 
 def _check_impressions_are_joined(
-    job: Job, join: JoinSection, stream: str, errors: ErrorLocations
+    job: LoadedJob, join: JoinSection, stream: str, errors: ErrorLocations
 ) -> None:
     key = "serve", "impressions"
     otherwise = f"If another job joins the impressions, or you only log them, add {stream} to events.other_streams"
     if stream != join.impressions:
-        errors.refuse(
+        errors.reject(
             (*key, "stream"),
             f"found {stream}, but the joiner reads {join.impressions}; set join.impressions to the same. {otherwise}",
         )
     elif join.kafka is None and not _is_events_folder(job, streams_folder(job)):
-        errors.refuse(
+        errors.reject(
             ("join", "path"),
             f"differs from events.path, where impressions and feedback are written; leave it out. {otherwise}",
         )
 
 
-def stream_rules(job: Job, errors: ErrorLocations) -> StreamRules:
+def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
     """Derive the rules by which the job's events service checks records. Raises JobFileError."""
     events, join = job.settings.events, job.settings.join
     source_rules, join_rules, misplaced = None, None, {}
@@ -115,7 +115,7 @@ def stream_rules(job: Job, errors: ErrorLocations) -> StreamRules:
     return StreamRules(source_rules, join_rules, others, misplaced, unjoined)
 
 
-def _source_rules(job: Job, stream: str, errors: ErrorLocations) -> SourceRules:
+def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
     settings, explode = job.settings, job.settings.explode
     features = {name for one in settings.features for name in one.feature().columns}
     features |= {name for one in (settings.computed or {}).values() for name in one.of}
@@ -136,7 +136,7 @@ def _source_rules(job: Job, stream: str, errors: ErrorLocations) -> SourceRules:
     )
 
 
-def _join_rules(job: Job, join: JoinSection) -> JoinRules:
+def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
     events, impressions = job.settings.events, job.settings.serve.impressions
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
@@ -149,19 +149,19 @@ def _join_rules(job: Job, join: JoinSection) -> JoinRules:
     )
 
 
-def _label_columns(job: Job) -> tuple[str, ...]:
+def _label_columns(job: LoadedJob) -> tuple[str, ...]:
     labels = job.settings.labels or ([job.settings.label] if job.settings.label else [])
     return tuple(dict.fromkeys(one.column for one in labels))
 
 
-def _reads_examples(job: Job, join: JoinSection) -> bool:
+def _reads_examples(job: LoadedJob, join: JoinSection) -> bool:
     if join.kafka is not None:
         return getattr(job.settings.source, "topic", None) == join.examples
     source, examples = _source_folder(job), _real(streams_folder(job) / join.examples)
     return source is not None and _real(source).is_relative_to(examples)
 
 
-def _source_folder(job: Job) -> Path | None:
+def _source_folder(job: LoadedJob) -> Path | None:
     """Return the folder of the stream that the job trains on, or None if the source is no embedded log."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource):
@@ -169,7 +169,7 @@ def _source_folder(job: Job) -> Path | None:
     return Path(os.path.normpath(job.document.path(source.path)))
 
 
-def _is_events_folder(job: Job, folder: Path) -> bool:
+def _is_events_folder(job: LoadedJob, folder: Path) -> bool:
     events = job.settings.events
     return events is not None and _real(job.document.path(str(events.folder))) == _real(folder)
 

@@ -7,7 +7,7 @@ sections omit `from __future__ import annotations`, because pydantic reads annot
 from pydantic import BaseModel, ConfigDict
 
 
-class Section(BaseModel):
+class PydanticSection(BaseModel):
     """An immutable section of a job file. Unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, defer_build=True)

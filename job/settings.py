@@ -21,7 +21,7 @@ from trilith.job.parameters import (
     ModelSection,
     TableSection,
 )
-from trilith.job.section import Section
+from trilith.job.section import PydanticSection
 from trilith.job.sources import SourceSection, StagesSection
 from trilith.job.train_section import TrainSection
 from trilith.model.explode import ExplodeSpec
@@ -36,7 +36,7 @@ def _no_off(value: object) -> object:
     return None if value == "off" or value is False else value
 
 
-class JobSettings(Section):
+class JobSettings(PydanticSection):
     """A job file defines the input data, the model to train on it, and how to serve that model."""
 
     job: str = key(

@@ -8,8 +8,8 @@ from trilith.base.section import Text, key
 from trilith.ingest.sources.json_types import JsonType
 from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
 from trilith.job.event_source import EventSource, FilesSource, order_by_key, path_key
-from trilith.job.live_sources import EmbeddedLogSource, KafkaSource
-from trilith.job.section import Section
+from trilith.job.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.section import PydanticSection
 
 
 def _record_bytes_key() -> Any:
@@ -157,7 +157,7 @@ SourceSection = Annotated[
     | ParquetSource
     | ArrowSource
     | EmbeddedLogSource
-    | KafkaSource
+    | KafkaSourceSection
     | MovieLensSource
     | MovieTweetingsSource
     | CriteoSource
@@ -168,7 +168,7 @@ SourceSection = Annotated[
 ]
 
 
-class StagesSection(Section):
+class StagesSection(PydanticSection):
     """Trains on historical data first, at full speed and in event time order, and then switches to `source`
     exactly where the history ends. Each event is taken from only one of the two.
     """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import go_on
+from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import (
     SourcePass,
     name_in_pass,
@@ -24,11 +24,11 @@ from trilith.job.plan import source_columns
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.replay import with_replays
 from trilith.worker.stream.skip_ranges import drop_skipped
-from trilith.worker.stream.steadiness import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
-    from trilith.ingest.stream.events import Source, Unread
+    from trilith.ingest.stream.events import ReadFailures, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.store.manifest import Skips
@@ -55,13 +55,13 @@ def open_stream(
     plan: Plan,
     clock: Clock,
     partitions: Sequence[str],
-    standings: Sequence[Positions],
+    states: Sequence[Positions],
     skips: Skips,
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
     windows: Windows | None = None,
     *,
-    unread: Unread | None = None,
+    unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
     """Yield the number and the prepared batches of each remaining pass. See passes() for the arguments."""
     if unread is not None:
@@ -70,7 +70,7 @@ def open_stream(
     for number, stream in passes(
         plan,
         partitions,
-        standings,
+        states,
         skips,
         only_uneven=only_uneven,
         is_over=is_over,
@@ -90,19 +90,19 @@ def open_stream(
 def passes(
     plan: Plan,
     partitions: Sequence[str],
-    standings: Sequence[Positions],
+    states: Sequence[Positions],
     skips: Skips,
     *,
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
     windows: Windows | None = None,
-    unread: Unread | None = None,
+    unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield the number and the remaining batches of each pass over the source. A finished pass has no
     batches.
 
     partitions: The partitions to read, by their names in the first pass.
-    standings: Each shard's positions. skips: Ranges to leave out. unread: Records read failures.
+    states: Each shard's positions. skips: Ranges to leave out. unread: Records read failures.
     only_uneven, is_over, windows: See StreamReader.
     """
     source, stage = source_of(plan.source, partitions)
@@ -111,14 +111,14 @@ def passes(
     # The shards may have different positions in a deleted partition. Missing records are counted as lost.
     gone = [name for name in partitions if name not in there]
     partitions = [*(name for name in there if name in partitions), *gone]
-    at = oldest(standings)
-    go_on(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    at = oldest(states)
+    resume(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)
         stream = reader.read(
             [name_in_pass(name, number) for name in partitions],
-            standings,
+            states,
             place=place,
             stop=_stop(plan, len(there), partitions, place),
             only_uneven=only_uneven,
@@ -132,7 +132,7 @@ def _reader(
     number: int,
     batch_size: int,
     is_over: Callable[[], bool],
-    unread: Unread | None = None,
+    unread: ReadFailures | None = None,
     windows: Windows | None = None,
     *,
     keeps_slates: bool = True,
@@ -148,7 +148,7 @@ def _reader(
         sizes=None if explode is None else explode.sizes,
         at_once=batches_at_once(batch_size) if _splits_freely(plan) else 1,
         is_over=is_over,
-        on_broken=None if unread is None else unread.note,
+        on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
         size_at=partial(_grown, batch_size) if train.grows else None,
         windows=windows,

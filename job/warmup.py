@@ -34,16 +34,16 @@ from trilith.ps.stream import Span
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.row_store import TableStore
 from trilith.serving.replica.served_blocks import replica_of
-from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics
 from trilith.worker.enrichment import EnrichingLearner
-from trilith.worker.example_learners import example_learner, is_at_hand
+from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import Prepared, Seen
+from trilith.worker.stream.preparation import CountedExamples, Prepared
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -56,31 +56,31 @@ if TYPE_CHECKING:
 from trilith.worker.learners import Learner
 
 # A process's role. A single-process job has the role "everything", or "training" if it does not serve.
-Duty = Literal["everything", "training", "shard", "worker", "replica"]
+ProcessRole = Literal["everything", "training", "shard", "worker", "replica"]
 
 _ROWS = 8
 _MEMORY_BYTES = 1 << 20
 
 
 def warm_up(
-    plan: Plan, on_step: Callable[[str], None] | None = None, duty: Duty = "everything"
+    plan: Plan, on_step: Callable[[str], None] | None = None, duty: ProcessRole = "everything"
 ) -> None:
     """Compile the kernels that a process in this role needs, or load them from the cache.
 
     `on_step` receives progress messages. The first run on a machine takes up to a minute, later runs a
     second.
     """
-    say = on_step or (lambda _: None)
+    notify = on_step or (lambda _: None)
     plan = _without_encoders(plan)
     is_alone = duty in ("everything", "training")
     specs = [replace(spec, model="warm-up") for spec in plan.shards]
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
-    say("compiling the learner")
+    notify("compiling the learner")
     client, stages = RoutingClient(shards), Stages(ManualClock())
     features, heads = plan.examples.features, 0
     learner: Learner
-    if plan.train.grain == "example" or (plan.train.grain == "auto" and is_at_hand(client)):
+    if plan.train.grain == "example" or (plan.train.grain == "auto" and has_local_shard(client)):
         learner = example_learner(plan.make_model(), layout, client, 0, stages)
     else:
         heads = len(plan.examples.label.loss.heads)
@@ -91,23 +91,23 @@ def warm_up(
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
         frozen.begin(shards)
         frozen.freeze()
-        frozen.predict(select(_made_up(layout, 0), np.arange(1)))
+        frozen.predict(select(_synthetic(layout, 0), np.arange(1)))
     if duty != "worker":
-        say("compiling sync")
+        notify("compiling sync")
         _warm_up_sync(shards, replicas=duty != "shard")
     if plan.store is not None and (is_alone or duty == "shard"):
-        say("compiling the store")
+        notify("compiling the store")
         blocks = [shard.seal(sealed_us=0) for shard in shards]
         _warm_up_store(specs[0], [blocks[0], shards[0].seal(sealed_us=0)])
     if is_alone or duty == "worker":
-        say("compiling features")
+        notify("compiling features")
         _extract_first_rows(plan)
         _warm_up_metrics(plan.train.metrics)
     if plan.open_join is not None and is_alone:
-        say("compiling the joiner")
+        notify("compiling the joiner")
         _warm_up_joiner()
     if duty in ("everything", "replica"):
-        say("compiling predictions")
+        notify("compiling predictions")
         _warm_up_predictions(plan, specs)
 
 
@@ -137,7 +137,7 @@ def _warm_up_metrics(spec: MetricsSpec) -> None:
 def warm_up_reading(plan: Plan) -> None:
     """Compile the kernels of a process that only prepares batches for other processes."""
     layout = plan.examples.features.layout
-    LookupBuilder(layout.tables).build(_made_up(layout, 0))
+    LookupBuilder(layout.tables).build(_synthetic(layout, 0))
     _extract_first_rows(plan)
 
 
@@ -164,7 +164,7 @@ def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
         replica.apply(Shard(spec).seal(sealed_us=0))
     predictor = Predictor(plan.examples.features, plan.make_model, replica, clock)
     metrics = ServingMetrics(replica)
-    ModelAnswers(predictor, metrics, clock, config.max_candidates, config.max_ids).rehearse()
+    ModelHandlers(predictor, metrics, clock, config.max_candidates, config.max_ids).warm_up_model()
 
 
 def _warm_up_joiner() -> None:
@@ -199,9 +199,9 @@ def warm_up_learner(
     """
     lookups = LookupBuilder(layout.tables)
     for step in range(2):
-        batch = _made_up(layout, step, heads)
+        batch = _synthetic(layout, step, heads)
         each, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
-        seen = Seen(batch, each, each, numbers=numbers if counted_numbers else None)
+        seen = CountedExamples(batch, each, each, numbers=numbers if counted_numbers else None)
         prepared = Prepared(_no_records(), batch, seen=seen)
         learner.offer(Ready(prepared, lookups.build(batch)))
         learner.advance()
@@ -214,7 +214,7 @@ def _no_records() -> MicroBatch:
     return MicroBatch(0, 0, ("warm-up",), (0,), None, nothing, empty, nothing)
 
 
-def _made_up(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
+def _synthetic(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
     identities = np.arange(_ROWS, dtype=np.uint64)
     columns = {}
     for field in layout.fields:

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.event_time import OffsetClock
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.slates import DRAWN_SLATE
 from trilith.model.values import shown
 
@@ -119,7 +119,7 @@ class ExampleSpec:
         Raises FeatureError if a column is missing or has the wrong type.
         """
         columns, _ = self.features.with_computed(columns)
-        rows = Rows(columns, event_ts_us, self.features.missing)
+        rows = InputRows(columns, event_ts_us, self.features.missing)
         labels = self.label.extract(rows)
         weights = None if self.weight is None else self.weight.extract(rows)
         for name, check in self.checks.items():

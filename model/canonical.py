@@ -42,7 +42,7 @@ def canonical_text(text: str) -> str:
     return BOOLEANS.get(text, text)
 
 
-def is_whole(canonical: str) -> bool:
+def is_integer_text(canonical: str) -> bool:
     """Return whether a canonical string is an integer."""
     return _WHOLE.fullmatch(canonical) is not None
 

@@ -10,7 +10,7 @@ from trilith.base.section import key, section
 from trilith.model.features.rows import MISSING
 
 if TYPE_CHECKING:
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 SUBJECT = "check"
 
@@ -27,7 +27,7 @@ class ColumnCheckSection:
     )
     required: bool = key("Whether to quarantine records without a value.", True, default=False)
 
-    def apply(self, name: str, rows: Rows) -> None:
+    def apply(self, name: str, rows: InputRows) -> None:
         """Reject the rows that fail this check in column `name`. Raises FeatureError if it is missing."""
         if self.min is not None or self.max is not None:
             numbers = rows.numbers(SUBJECT, name)

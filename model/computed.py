@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.model.missing import MissingTexts
 
 # The number of rows computed twice to check that a function is deterministic.
-_ASKED_TWICE = 256
+_REQUESTED_TWICE = 256
 # The subject reported when a row is rejected because a function raised.
 SUBJECT = "computed"
 
@@ -58,8 +58,8 @@ class ComputedColumn:
         """Return a bool[n] mask of the failed rows for each exception type that with_computed() recorded."""
         if self.failures not in columns.schema.names:
             return {}
-        told = columns.column(self.failures).to_pylist()
-        raised = np.array([text and text.partition(":")[0] for text in told], object)
+        reported = columns.column(self.failures).to_pylist()
+        raised = np.array([text and text.partition(":")[0] for text in reported], object)
         return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
 
     def compute(
@@ -132,7 +132,7 @@ def with_computed(
     return each, shared
 
 
-def unsteady(
+def nondeterministic_columns(
     computed: Sequence[ComputedColumn],
     columns: pa.RecordBatch,
     missing: MissingTexts = USUAL_MISSING,
@@ -142,7 +142,7 @@ def unsteady(
     Such a function is stateful, random or reads a clock. Errors are ignored here and reported elsewhere.
     """
     found: list[str] = []
-    rows = columns.slice(0, _ASKED_TWICE)
+    rows = columns.slice(0, _REQUESTED_TWICE)
     for one in computed:
         if not rows.num_rows or any(name not in rows.schema.names for name in one.of):
             continue
@@ -156,7 +156,7 @@ def unsteady(
     return found
 
 
-def unsteady_note(name: str) -> str:
+def nondeterminism_warning(name: str) -> str:
     """Return the warning for a computed column whose function is not deterministic."""
     return (
         f"computed.{name}: the function returned different values for the same rows, so serving would "

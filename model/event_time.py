@@ -14,7 +14,7 @@ from trilith.model.zones import zone_named
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 _FEATURE = "event_time"
 # strptime patterns that mean seconds since the Unix epoch.
@@ -52,7 +52,7 @@ class EventTimeSpec:
                 "pattern such as %y%m%d%H",
             )
 
-    def extract(self, rows: Rows) -> I64:
+    def extract(self, rows: InputRows) -> I64:
         """Return the event times in microseconds (int64[n]). Rows with invalid times are rejected and get 0.
 
         Raises FeatureError if the column is missing.

@@ -63,7 +63,7 @@ class Explanation:
 
 
 def explain(
-    model: Predicts,
+    model: ForwardModel,
     inputs: Inputs,
     layout: FeatureLayout,
     unknown_inputs: F32,
@@ -111,7 +111,7 @@ def explain(
     )
 
 
-class Predicts(Protocol):
+class ForwardModel(Protocol):
     """The forward pass of a single-label model."""
 
     def forward(self, inputs: Inputs) -> F32:
@@ -123,7 +123,7 @@ class _Masked:
     """Computes one example's logit with some features masked out. `occurrences` is its number of IDs."""
 
     def __init__(
-        self, model: Predicts, inputs: Inputs, layout: FeatureLayout, unknown_inputs: F32
+        self, model: ForwardModel, inputs: Inputs, layout: FeatureLayout, unknown_inputs: F32
     ) -> None:
         self._model = model
         self._inputs = inputs

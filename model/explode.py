@@ -19,7 +19,7 @@ from trilith.model.arrow import is_list, lists_of, nulls, plain, take, trimmed, 
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import NOT_TEXT, Rejection
 from trilith.model.fids import MISSING_IDENTITY, column_fids
-from trilith.model.listed_texts import NO_LIST, lists_in
+from trilith.model.list_parsing import NO_LIST, lists_in
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.numbers import numbers_of
 from trilith.model.values import identifiers, texts

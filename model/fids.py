@@ -23,7 +23,7 @@ import pyarrow.types as pt
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.arrow import dictionary, filled_words, nulls, take, text_buffers
-from trilith.model.canonical import BOOLEANS, canonical_text, is_whole
+from trilith.model.canonical import BOOLEANS, canonical_text, is_integer_text
 from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
 from trilith.model.missing import PLACEHOLDERS, USUAL_MISSING
@@ -90,7 +90,7 @@ def missing_fid(prefix: np.uint64) -> np.uint64:
     return prefix | np.uint64(MISSING_IDENTITY)
 
 
-def identify_nothing(fids: U64) -> Bool:
+def is_anonymous(fids: U64) -> Bool:
     """Return a mask of the feature IDs that are missing values or placeholders, and so identify nobody."""
     known, identities = _anonymous_identities(), fids & np.uint64(IDENTITY_MASK)
     found: Bool = known.take(np.searchsorted(known, identities), mode="clip") == identities
@@ -104,7 +104,7 @@ def _anonymous_identities() -> U64:
 
 def _identity(canonical: str) -> int:
     """Return the 48-bit identity of a canonical string."""
-    if is_whole(canonical) and len(canonical) <= 20:
+    if is_integer_text(canonical) and len(canonical) <= 20:
         value = int(canonical)
         if 0 <= value <= IDENTITY_MASK:
             return value
@@ -137,7 +137,7 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingTexts) -> U64:
 def _missing_numbers(missing: MissingTexts) -> U64:
     """Return the identities of the integers configured as missing values. By default there are none."""
     whole = [canonical_text(text) for text in missing.texts]
-    return np.array([_identity(text) for text in whole if is_whole(text)], np.uint64)
+    return np.array([_identity(text) for text in whole if is_integer_text(text)], np.uint64)
 
 
 @cache

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, Bool
     from trilith.model.batch import Inputs
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.graph import Value
     from trilith.model.labels import LabelSpec
     from trilith.model.model import Model
@@ -128,7 +128,7 @@ class HeadLabels:
         self.columns = tuple(dict.fromkeys(label.column for label in labels))
         self._labels = tuple(labels)
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return the labels as float32[n, heads], with NaN for missing labels.
 
         Rejects a row if any label is invalid or all are missing. Raises FeatureError if a column is missing.

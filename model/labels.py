@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, Bool
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.loss import Loss
 
 # The squares of larger labels would risk overflow in float32.
@@ -84,7 +84,7 @@ class LabelSpec:
     def columns(self) -> tuple[str, ...]:
         return (self.column,)
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return the labels as float32[n]. Rows without a valid label are rejected and get 0.
 
         Raises FeatureError if the column is missing.
@@ -109,7 +109,7 @@ class LabelSpec:
             positive = np.isin(numbers.values, thresholds, invert=rule.sign == "not in")
         return (positive & ~bad).astype(np.float32)
 
-    def _chosen(self, rows: Rows, rule: _Rule) -> F32:
+    def _chosen(self, rows: InputRows, rule: _Rule) -> F32:
         """Return the labels for an "in" or "not in" rule."""
         column = plain(rows.identifiers(_FEATURE, self.column))
         slot = np.uint64(0)
@@ -125,7 +125,7 @@ class LabelSpec:
             positive &= ~absent
         return positive.astype(np.float32)
 
-    def _numbers(self, rows: Rows) -> F32:
+    def _numbers(self, rows: InputRows) -> F32:
         numbers = rows.numbers(_FEATURE, self.column)
         values = numbers.values
         good = np.abs(values) <= LARGEST_LABEL
@@ -141,7 +141,7 @@ class LabelSpec:
             values = np.where(good, values, 0.0)
         return values.astype(np.float32)
 
-    def _plain_labels(self, rows: Rows) -> F32:
+    def _plain_labels(self, rows: InputRows) -> F32:
         numbers = rows.numbers(_FEATURE, self.column)
         positive: Bool = numbers.values == 1.0
         bad = ~positive & (numbers.values != 0.0) & (numbers.values != -1.0)

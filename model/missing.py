@@ -24,7 +24,7 @@ USUAL = (
 )
 
 # Strings that trackers write when they have no ID. Each has an embedding like any category, but identifies
-# nothing; see model.fids.identify_nothing().
+# nothing; see model.fids.is_anonymous().
 PLACEHOLDERS = (
     *("undefined", "Undefined", "UNDEFINED", "[object Object]"),
     *("(not set)", "(none)", "(null)", "<null>", "<nil>", "Null"),

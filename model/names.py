@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 from trilith.model.arrow import take
 from trilith.model.batch import IdTexts
 from trilith.model.canonical import canonical_text
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def id_texts(
 
     Raises FeatureError if a column is missing.
     """
-    rows = Rows(columns, np.zeros(columns.num_rows, np.int64), missing)
+    rows = InputRows(columns, np.zeros(columns.num_rows, np.int64), missing)
     fids: list[U64] = []
     texts: list[npt.NDArray[np.object_]] = []
     for feature in features:

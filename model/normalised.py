@@ -21,7 +21,7 @@ from trilith.model.candidates import forward_candidates
 from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape, LayeredModel
-from trilith.model.scratch import Pending
+from trilith.model.scratch import SavedForward
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ class Normalised:
         self._initial_bias = initial_bias
         self.initial_logit = initial_bias or 0.0
         self._quantiles: Mapping[str, F32] = {}
-        self._pending: Pending[F32] = Pending()
+        self._pending: SavedForward[F32] = SavedForward()
 
     @property
     def row_width(self) -> int:

@@ -22,10 +22,10 @@ from trilith.model.arrow import (
     trimmed,
     without,
 )
+from trilith.model.formatted_numbers import numbers_written
 from trilith.model.kernels.numbers import decimals
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.values import texts
-from trilith.model.written_numbers import numbers_written
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
@@ -58,7 +58,7 @@ def numbers_of(column: Column, missing: MissingTexts = USUAL_MISSING) -> Numbers
 
     Null, NaN, the empty string and missing-value markers are missing. Booleans become 0 or 1, also as
     strings. Surrounding whitespace is ignored, and unambiguous formatted numbers are parsed
-    (model.written_numbers).
+    (model.formatted_numbers).
     """
     column = plain(column)
     kind = column.type

@@ -18,7 +18,7 @@ from trilith.model.candidates import forward_candidates
 from trilith.model.loss import loss_of, sigmoid
 from trilith.model.model import DenseShape, LayeredModel
 from trilith.model.normalised import initial_logit_of
-from trilith.model.scratch import Pending
+from trilith.model.scratch import SavedForward
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -169,7 +169,7 @@ class ScaledModel:
         self.scaling = scaling
         self.loss = loss_of(model)
         self.initial_logit = initial_logit_of(model)
-        self._pending: Pending[F32] = Pending()
+        self._pending: SavedForward[F32] = SavedForward()
         self._last: tuple[F32, int, list[tuple[float, float]], F32, F32] | None = None
 
     @property

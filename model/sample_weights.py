@@ -10,7 +10,7 @@ from trilith.base.section import Text, key, section
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 # Keeps one example from permanently outweighing all others, and the integer metric sums in range.
 LARGEST_WEIGHT = 1e6
@@ -32,7 +32,7 @@ class WeightSpec:
         "importance",
     )
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without a valid weight are rejected and get 0.
 
         Raises FeatureError if the column is missing.

@@ -44,7 +44,7 @@ def aligned(floats: int) -> F32:
     return memory[begin : begin + floats]
 
 
-class Pending(Generic[T]):
+class SavedForward(Generic[T]):
     """The inputs and activations of the last forward pass, saved for the backward pass."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.fids import column_fids, identify_nothing
+from trilith.model.fids import column_fids, is_anonymous
 from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTe
     for slot, name in reversed(list(enumerate(names))):
         if name in columns.schema.names:
             own = column_fids(np.uint64(0), identifiers(columns.column(name))[0], missing)
-            keys = np.where(identify_nothing(own), keys, own | np.uint64(slot << 48))
+            keys = np.where(is_anonymous(own), keys, own | np.uint64(slot << 48))
     return keys
 
 

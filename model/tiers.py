@@ -32,7 +32,7 @@ _WORD = (1 << _WORD_BITS) - 1
 _REPLACES = 2.0**30
 
 
-class Base(Protocol):
+class FrozenBase(Protocol):
     """A frozen base model and its feature layout. `number` increases with each version; 0 means none."""
 
     @property
@@ -46,10 +46,10 @@ class Base(Protocol):
         ...
 
 
-class Bases(Protocol):
+class FrozenBases(Protocol):
     """A thread-safe source of the versions of a base model."""
 
-    def base(self, number: int) -> Base:
+    def base(self, number: int) -> FrozenBase:
         """Return base model `number` (0: the newest), loading it if needed. Raises PsError if it is gone."""
         ...
 
@@ -64,7 +64,7 @@ class TieredModel:
     The first batch after a newer base model has loaded switches to it. The model's own rows are kept.
     """
 
-    def __init__(self, model: Model, layout: FeatureLayout, bases: Bases) -> None:
+    def __init__(self, model: Model, layout: FeatureLayout, bases: FrozenBases) -> None:
         """Take ownership of the trainable `model`. `layout` must include all features of the base model."""
         self.loss = loss_of(model)
         self.initial_logit = initial_logit_of(model)
@@ -72,7 +72,7 @@ class TieredModel:
         self._numbers = layout.numbers
         self._bases = bases
         # Keeps the base model in use alive. For inference, only prepare() sets this.
-        self._kept: Base | None = None
+        self._kept: FrozenBase | None = None
         self._dense: Mapping[str, F32] = {}
 
     @property
@@ -116,7 +116,7 @@ class TieredModel:
     def successor(self, dense: Mapping[str, F32]) -> dict[str, F32]:
         """Return the dense update that switches to a newer base model, or {} if there is none."""
         newest = self._bases.newest()
-        return {BASE: naming(newest)} if newest > number_of(dense[BASE]) else {}
+        return {BASE: base_update(newest)} if newest > number_of(dense[BASE]) else {}
 
     def prepare(self, dense: Mapping[str, F32]) -> None:
         """Load and retain the base model that `dense` selects, if any. Raises PsError if it is gone."""
@@ -128,7 +128,7 @@ class TieredModel:
             self._kept = self._bases.base(number)
 
 
-def naming(number: int) -> F32:
+def base_update(number: int) -> F32:
     """Return the update that sets the dense variable `base` to a base model number."""
     words = [number >> shift & _WORD for shift in (2 * _WORD_BITS, _WORD_BITS, 0)]
     return np.array([_REPLACES, *words], np.float32)

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.model.arrow import castable, filled_words, nulls, plain, take, text_buffers, trimmed
-from trilith.model.kernels.numbers import whole_numbers
+from trilith.model.kernels.numbers import parse_integers
 from trilith.model.numbers import numbers_of
 from trilith.model.time_patterns import UNKNOWN_ZONE, time_pattern
 from trilith.model.values import texts
@@ -216,7 +216,7 @@ def _of_texts(column: Column, unit: str, zone: Zone | None) -> I64:
     if unit != ISO and len(column):
         words = np.empty(len(column), np.int64)
         other = np.empty(len(column), np.bool_)
-        others = whole_numbers(*text_buffers(column), words, other)
+        others = parse_integers(*text_buffers(column), words, other)
         times = np.where(other, np.int64(NO_TIME), _of_counts(words, unit, zone))
         if not others:
             return np.where(nulls(column), np.int64(NO_TIME), times) if column.null_count else times

@@ -11,7 +11,7 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.extras import import_extra
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,7 +50,7 @@ class TorchModel:
         self._parameters: dict[str, Any] = dict(module.named_parameters())
         self._embedding = Embedding(layout, dim, lead=False)
         self._scratch = Scratch()
-        self._pending: Pending[tuple[Any, Any]] = Pending()
+        self._pending: SavedForward[tuple[Any, Any]] = SavedForward()
 
     @property
     def row_width(self) -> int:

@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 class ShardActorSpec:
     """The settings that a shard actor is started with.
 
-    seat: The instance name, such as shard-3.1. store: The checkpoint store's URL. access: Token and TLS.
+    instance: The instance name, such as shard-3.1. store: The checkpoint store's URL. access: Token and TLS.
     listen: The address to bind, by default the node's IP address in Ray. tracing: See start_tracing.
     seal_every_s: The sync interval to use while the coordinator is absent. None disables this fallback.
     """
 
-    seat: str
+    instance: str
     store: str = field(repr=False)
     access: DataAccess
     listen: str | None = None
@@ -55,11 +55,11 @@ class ShardActor:
 
     def __init__(self, spec: ShardActorSpec) -> None:
         ip = _node_ip()
-        start_tracing(spec.tracing, spec.seat)
+        start_tracing(spec.tracing, spec.instance)
         clock, access = SystemClock(), spec.access
         self._stopped = threading.Event()
         self._host = ShardServer(
-            spec.seat,
+            spec.instance,
             open_store=lambda: open_location(spec.store),
             connect=lambda address, shard, shards: RemoteShard(
                 address, shard, shards, token=access.token, tls=access.tls, clock=clock

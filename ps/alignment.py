@@ -1,7 +1,7 @@
 """Event-time alignment: the windows in which a job's workers read the stream together (ADR 0071).
 
 Each worker reports the event times of its next records. When all have finished the current window, the next one opens at
-the earliest of these times. Times are ticks of two seconds (ps.kernels.tallies). The state is volatile: after a failover,
+the earliest of these times. Times are ticks of two seconds (ps.kernels.counters). The state is volatile: after a failover,
 workers resume from the shards' positions and report again.
 """
 
@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
+from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 
 # A window holds at most this share of the records trained on so far, but at least one batch. A young model changes
 # quickly, so it needs fresh gradients; a mature one tolerates a full batch from every worker.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
-    from trilith.ps.handle import Pending, ShardHandle
+    from trilith.ps.handle import PendingCall, ShardHandle
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ class _PullOfAll:
     """An in-flight pull from several shards. result() restores the requested order of the rows."""
 
     routes: Mapping[str, _Route]
-    parts: Sequence[tuple[int, Pending[Pulled]]]
+    parts: Sequence[tuple[int, PendingCall[Pulled]]]
     joined: Callable[[dict[str, F32]], dict[str, F32]]
 
     def result(self) -> Pulled:
@@ -67,14 +67,14 @@ class _PullOfAll:
 class _PushToAll:
     """An in-flight push to all shards."""
 
-    parts: Sequence[Pending[PushReceipt]]
+    parts: Sequence[PendingCall[PushReceipt]]
 
     def result(self) -> PushReceipt:
         receipts = _collected(self.parts)
         return PushReceipt(
             applied=any(receipt.applied for receipt in receipts),
             rows_created=sum(receipt.rows_created for receipt in receipts),
-            rows_refused=sum(receipt.rows_refused for receipt in receipts),
+            rows_rejected=sum(receipt.rows_rejected for receipt in receipts),
         )
 
 
@@ -108,7 +108,7 @@ class RoutingClient:
         """
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
@@ -125,7 +125,7 @@ class RoutingClient:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
         return _PullOfAll(routes, parts, self._joined)
 
-    def begin_push(self, push: Push) -> Pending[PushReceipt]:
+    def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         """Start a push. If it is rejected, the caller must also discard any pushes that it sent later."""
         if len(self.shards) == 1:
             return self.shards[0].begin_push(push)
@@ -235,7 +235,7 @@ def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
     return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
-def _collected(parts: Sequence[Pending[T]]) -> list[T]:
+def _collected(parts: Sequence[PendingCall[T]]) -> list[T]:
     """Wait for all requests, then return their results in order or raise the first error."""
     results = []
     first: PsError | None = None

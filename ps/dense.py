@@ -16,7 +16,7 @@ from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
 from trilith.ps.optimizers import RunningMean
-from trilith.ps.optimizers.begun_state import begun_state
+from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class _Variable:
         )
         if spec.initial is not None:
             weights = spec.initial.reshape(1, -1)
-            self.words[:] = np.append(weights, begun_state(spec.optimizer, weights))
+            self.words[:] = np.append(weights, initial_state(spec.optimizer, weights))
 
     @property
     def weights(self) -> F32:

@@ -11,7 +11,7 @@ from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.losses import WEIGHTED_LOGISTIC
 from trilith.ps.optimizers import GAINS, Kalman
-from trilith.ps.table.examples import NOTHING_BESIDE, Beside
+from trilith.ps.table.examples import NO_KALMAN_STATE, KalmanState
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -71,7 +71,7 @@ def learn_checked(
             f"{examples.dense!r} expects {examples.labels.size} x {variable[0].size - 1}"
         )
     filtered = isinstance(table.spec.optimizer, Kalman)
-    beside = _beside(dense, examples) if filtered else NOTHING_BESIDE
+    beside = _beside(dense, examples) if filtered else NO_KALMAN_STATE
     probabilities = table.learn_examples(examples, variable, beside, now_s=now_s, salt=salt)
     if examples.vectors is not None:
         table.update(examples.vectors, now_s=now_s)
@@ -81,7 +81,7 @@ def learn_checked(
     return probabilities
 
 
-def _beside(dense: DenseStore, examples: ExamplePush) -> Beside:
+def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:
     """Return the Kalman filter's extra state. Raises ShapeError unless every field has a gain."""
     fields = examples.fields
     gains = dense.lend(GAINS)[1][2:]  # the first gain belongs to no field
@@ -94,6 +94,6 @@ def _beside(dense: DenseStore, examples: ExamplePush) -> Beside:
             raise ShapeError(
                 f"training on numeric labels needs the dense variable {examples.known!r}"
             )
-        return NOTHING_BESIDE._replace(gains=gains)
+        return NO_KALMAN_STATE._replace(gains=gains)
     _, words, hyper = dense.lend(examples.known)
-    return Beside(words, gains, float(hyper[1]))
+    return KalmanState(words, gains, float(hyper[1]))

@@ -135,7 +135,7 @@ def feature_differences(
     return {one.name: found[one.name] for one in job if one.name in found}
 
 
-def told_changes(
+def describe_changes(
     stored: Features, job: Features, file_order: Sequence[str], reset: Collection[str] = ()
 ) -> list[str]:
     """Return one message for each way in which features were reordered, added, renamed or removed.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Pending(Protocol[T_co]):
+class PendingCall(Protocol[T_co]):
     """An in-flight call. Its result may be collected by a different thread."""
 
     def result(self) -> T_co:
@@ -24,7 +24,7 @@ class Pending(Protocol[T_co]):
         ...
 
 
-class Done(Pending[T_co]):
+class Done(PendingCall[T_co]):
     """A call that has already completed."""
 
     __slots__ = ("_result",)
@@ -55,14 +55,14 @@ class ShardHandle(Protocol):
         """Apply one batch's gradients exactly once."""
         ...
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         """Start a pull of rows and, if `dense` is set, of the dense variables.
 
         The result may or may not reflect pushes that are still in flight.
         """
         ...
 
-    def begin_push(self, push: Push) -> Pending[PushReceipt]:
+    def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         """Start a push. Its arrays must not be modified until it completes.
 
         A handle's pushes are applied in order. If one is rejected, later pushes that began before its result

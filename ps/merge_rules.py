@@ -66,14 +66,14 @@ class AttachToEmbedding(Overwrite):
 
 @dataclass(frozen=True)
 class AppendLatest(MergeRule):
-    """Keep the latest entries that fit into the row. See ps.kernels.memories for the layout."""
+    """Keep the latest entries that fit into the row. See ps.kernels.sequences for the layout."""
 
     name, stored_as = "append latest", LATEST
 
     def merge(self, rows: F32, updates: F32) -> F32:
-        from trilith.ps.kernels.memories import add_memories
+        from trilith.ps.kernels.sequences import merge_sequences
 
-        add_memories(words_of(rows), words_of(np.ascontiguousarray(updates)), rows.shape[1])
+        merge_sequences(words_of(rows), words_of(np.ascontiguousarray(updates)), rows.shape[1])
         return rows
 
 

@@ -136,7 +136,7 @@ class PushReceipt:
 
     applied: bool
     rows_created: int = 0
-    rows_refused: int = 0
+    rows_rejected: int = 0
 
 
 @dataclass(frozen=True, slots=True)

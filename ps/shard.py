@@ -113,16 +113,16 @@ class Shard:
         self._dense.check(push.dense)
 
         salt = self._salt()
-        created = refused = 0
+        created = rejected = 0
         for name in sorted(push.rows):
             gradients = self._current(name, push.rows[name], push.origin)
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
-            refused += turned_away
+            rejected += turned_away
         self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
         self._state.apply(push.state, now_s)
         self._advance(push, sum(gradients.fids.size for gradients in push.rows.values()))
-        return PushReceipt(applied=True, rows_created=created, rows_refused=refused)
+        return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
         """Pull rows, and dense variables if `dense` is set, synchronously."""
@@ -297,7 +297,7 @@ class Shard:
             self.pull_dense(),
         )
 
-    def standing(self) -> Block:
+    def current_header(self) -> Block:
         """Return a block header for the shard's current progress, without any parameters."""
         return new_header(self.spec, self._progress, self._tables, sealed_us=0, base=False)
 
@@ -352,7 +352,7 @@ class Shard:
     def _check_fits(self, block: Block) -> None:
         """Raise ShapeError or UnknownTableError if apply_header() cannot apply the block."""
         self._dense.check_restore(block.dense)
-        for name in (*block.filters, *block.tallies):
+        for name in (*block.filters, *block.counters):
             self.table(name)
 
     def promote(

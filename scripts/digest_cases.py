@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.other_tree import DATA_VARIABLE, ChildError, Tree, data_folder, read_figures
+from benchmarks.other_tree import DATA_VARIABLE, ChildError, Tree, data_folder, read_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -32,7 +32,7 @@ STOP_POSITIONS = 24_000
 # A job is changed once it has learned from so many examples; its stream has several times as many.
 CHANGE_FROM = 12_000
 START_S = 300.0
-_LOOK_S = 0.05
+_POLL_S = 0.05
 # Of what `trilith train --json` writes, all that does not depend on the time it took.
 COMPARED = (
     *("digest", "examples", "auc", "log_loss", "normalized_entropy", "calibration", "click_rate"),
@@ -64,7 +64,7 @@ DEEPFM = "{kind: deepfm, dim: 8, hidden: [32, 16]}"
 
 
 @dataclass(frozen=True)
-class MadeUp:
+class Synthetic:
     """A job that needs no data. user: more keys of the feature whose ids come and go."""
 
     model: str = FM
@@ -84,16 +84,16 @@ class MadeUp:
 
 
 # Its small batches take several seconds: long enough for an operator to come in the middle.
-SLOW = MadeUp(DEEPFM, "batch_size: 16, shards: 2", "ttl: 20s, admission: {after: 2}", 80_000)
+SLOW = Synthetic(DEEPFM, "batch_size: 16, shards: 2", "ttl: 20s, admission: {after: 2}", 80_000)
 # Without admission: resharding merges the counts of filters, a little to the high side.
 SLOW_UNFILTERED = replace(SLOW, user="ttl: 20s")
-MADE_UP = {
-    "ttl": MadeUp(user="ttl: 2s"),
-    "admission-counting": MadeUp(user="admission: {after: 3}"),
-    "admission-probability": MadeUp(user="admission: {probability: 0.3}"),
-    "by-example": MadeUp(LOGISTIC, "batch_size: 256, grain: example", "ttl: 2s"),
-    "shards": MadeUp(DEEPFM, "batch_size: 256, shards: 4"),
-    "passes": MadeUp(train="batch_size: 256, shards: 2, passes: 2"),
+SYNTHETIC = {
+    "ttl": Synthetic(user="ttl: 2s"),
+    "admission-counting": Synthetic(user="admission: {after: 3}"),
+    "admission-probability": Synthetic(user="admission: {probability: 0.3}"),
+    "by-example": Synthetic(LOGISTIC, "batch_size: 256, grain: example", "ttl: 2s"),
+    "shards": Synthetic(DEEPFM, "batch_size: 256, shards: 4"),
+    "passes": Synthetic(train="batch_size: 256, shards: 2, passes: 2"),
     "undisturbed": SLOW,
     "undisturbed-3-shards": replace(SLOW_UNFILTERED, train="batch_size: 16, shards: 3"),
 }
@@ -120,7 +120,7 @@ def cases(before: Tree) -> list[Case]:
             Case(f"examples/{file.name}", partial(_example, file=file), None, _lacks(file))
             for file in files
         ),
-        *(Case(name, partial(_made_up, job=job)) for name, job in MADE_UP.items()),
+        *(Case(name, partial(_synthetic, job=job)) for name, job in SYNTHETIC.items()),
         Case("resumed", _resumed, "undisturbed"),
         Case("resumed-from-before", partial(_resumed, first=before), "undisturbed"),
         Case("reshard", _reshard, "undisturbed-3-shards"),
@@ -133,7 +133,7 @@ def cases(before: Tree) -> list[Case]:
 class StoredJob:
     """A made-up job with a store in a folder, which a tree trains and its ps-admin changes meanwhile."""
 
-    def __init__(self, tree: Tree, folder: Path, job: MadeUp) -> None:
+    def __init__(self, tree: Tree, folder: Path, job: Synthetic) -> None:
         self.store = str(folder / "store")
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
@@ -155,14 +155,14 @@ class StoredJob:
             job = Running(self._tree, f"127.0.0.1:{self._port}", child)
             self._wait_for_answers(job)
             while job.ask("status")["examples"] < examples:
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
             job.ask("pause", "training")
             while "training" not in job.ask("status")["paused"]:
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
             yield job
             job.ask("resume", "training")
             child.finish()
-            job.end = self._ended(read_figures(out))
+            job.end = self._ended(read_metrics(out))
 
     def _wait_for_answers(self, job: Running) -> None:
         """Until ps-admin is answered: the port is held for a while before that."""
@@ -173,12 +173,12 @@ class StoredJob:
             except ChildError:
                 if not job.runs or time.monotonic() > deadline_s:
                     raise
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
             else:
                 return
 
-    def _ended(self, figures: Mapping[str, Any]) -> End:
-        return ended(figures) | {"positions": self._tree.checkpoints(self.store)[-1]["positions"]}
+    def _ended(self, metrics: Mapping[str, Any]) -> End:
+        return ended(metrics) | {"positions": self._tree.checkpoints(self.store)[-1]["positions"]}
 
 
 class Running:
@@ -200,9 +200,9 @@ class Running:
         return self._tree.ps_admin(self._address, *arguments)
 
 
-def ended(figures: Mapping[str, Any]) -> End:
+def ended(metrics: Mapping[str, Any]) -> End:
     """What is compared of the figures of a run."""
-    return {name: figures[name] for name in COMPARED}
+    return {name: metrics[name] for name in COMPARED}
 
 
 def _lacks(example: Path) -> str:
@@ -225,7 +225,7 @@ def _example(tree: Tree, folder: Path, *, file: Path) -> End:
     return ended(tree.train(job, *options)[1])
 
 
-def _made_up(tree: Tree, folder: Path, *, job: MadeUp) -> End:
+def _synthetic(tree: Tree, folder: Path, *, job: Synthetic) -> End:
     """A made-up job from its beginning to its end, without a store."""
     return ended(tree.train(tree.write_job(folder / "job.yaml", job.text()), "--digest")[1])
 

@@ -250,8 +250,8 @@ def dashboard() -> str:
 
 def _queries(graph: Graph) -> list[Dataquery]:
     found = []
-    for place, (name, asked) in enumerate(graph.lines.items()):
-        text = asked.replace("{}", f"{{{_JOB}}}").replace(",}", f",{_JOB}}}")
+    for place, (name, requested) in enumerate(graph.lines.items()):
+        text = requested.replace("{}", f"{{{_JOB}}}").replace(",}", f",{_JOB}}}")
         text = text.replace("[t]", "[$__rate_interval]")
         found.append(Dataquery().expr(text).legend_format(name).ref_id(chr(ord("A") + place)))
     return found

@@ -14,7 +14,7 @@ from trilith.job.reference import reference
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.job.reference import Key, Part
+    from trilith.job.reference import ReferenceKey, ReferenceSection
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "job-file.md"
 _INTRODUCTION = """\
@@ -36,7 +36,7 @@ See [examples/](../../examples/) for complete job files. `trilith job validate F
 """
 
 
-def page(parts: Sequence[Part]) -> str:
+def page(parts: Sequence[ReferenceSection]) -> str:
     """Render the whole reference page as Markdown."""
     lines = [_INTRODUCTION]
     for part in parts:
@@ -44,7 +44,7 @@ def page(parts: Sequence[Part]) -> str:
     return "\n".join(lines).rstrip("\n") + "\n"
 
 
-def _part(part: Part) -> Iterator[str]:
+def _part(part: ReferenceSection) -> Iterator[str]:
     depth = 2 if "." not in part.place else 3
     yield f"{'#' * depth} {part.place or 'Top-level keys'}"
     yield ""
@@ -67,7 +67,7 @@ def _part(part: Part) -> Iterator[str]:
         yield ""
 
 
-def _heading(kinds: Sequence[str], part: Part) -> str:
+def _heading(kinds: Sequence[str], part: ReferenceSection) -> str:
     """Return the heading for keys shared by some kinds. If most kinds share them, list the exceptions."""
     others = [kind for kind in part.kinds if kind not in kinds]
     if not others:
@@ -77,7 +77,7 @@ def _heading(kinds: Sequence[str], part: Part) -> str:
     return ", ".join(kinds)
 
 
-def _row(key: Key) -> str:
+def _row(key: ReferenceKey) -> str:
     default = "required" if key.default is None else f"`{_cell(key.default)}`"
     kind = key.type if key.keys_at is None else f"[{key.type}](#{_anchor(key.keys_at)})"
     return (

@@ -66,10 +66,10 @@ class WrongModelError(ServingError):
 
     code = "NOT_FOUND"
 
-    def __init__(self, asked: str, served: str) -> None:
-        self.asked = asked
+    def __init__(self, requested: str, served: str) -> None:
+        self.requested = requested
         self.served = served
-        super().__init__(f"this server has no model {asked!r}; it serves {served}")
+        super().__init__(f"this server has no model {requested!r}; it serves {served}")
 
 
 class TooLateError(ServingError):

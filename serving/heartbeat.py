@@ -73,7 +73,7 @@ def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
     return found
 
 
-class Coordination(Protocol):
+class ReplicaCoordination(Protocol):
     """The coordinator's interface for replicas.
 
     Raises JobBusyError while it is unreachable, in which case the replica keeps its last desired state.

@@ -27,7 +27,7 @@ _DOUBLE = struct.Struct("<d")
 _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
-class Known(NamedTuple):
+class ServedFeatures(NamedTuple):
     """A request's batch with the statistics, histories and attributes that the model saw filled in."""
 
     spec: FeatureSpec
@@ -66,7 +66,7 @@ class Prediction:
     model: str = ""
     slate: Slate | None = None
     deviations: F32 | None = None
-    known: Known | None = None
+    known: ServedFeatures | None = None
 
     def interval(self, share: float) -> tuple[F32, F32]:
         """Return the (low, high) bounds of each probability, float32[n] each, at confidence level `share`.
@@ -103,7 +103,7 @@ class ExplainedPrediction:
     unknown_fids: Mapping[str, int]
 
 
-class AnswerWriter:
+class ResponseWriter:
     """A thread-safe serializer of one model's predictions to PredictResponse bytes.
 
     Concatenated protobuf messages merge, so it copies the probabilities from memory, caches the version

@@ -8,7 +8,7 @@ import uuid
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
@@ -22,7 +22,7 @@ from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part_exchange import PartExchange
-from trilith.serving.starting import http_url, server_of, start_near, start_server
+from trilith.serving.starting import http_url, server_of, start_server, start_with_port_fallback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
-    from trilith.serving.heartbeat import Coordination, DesiredReplicaState
+    from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.sharded.part import Part
     from trilith.serving.starting import AnyServer
@@ -65,7 +65,7 @@ class ReplicaProcess:
         features: FeatureSpec,
         make_model: Callable[[], Model],
         config: ServingConfig,
-        coordination: Coordination,
+        coordination: ReplicaCoordination,
         connect: Connect,
         store: Location | None,
         clock: Clock,
@@ -98,7 +98,7 @@ class ReplicaProcess:
             make_model=make_model,
             shared=config.processes > 1,
             buckets=buckets,
-            awaits_news=True,
+            awaits_catch_up=True,
         )
         self.process = uuid.uuid4().hex
         self._number = number
@@ -158,7 +158,7 @@ class ReplicaProcess:
         """The host:port at which clients can reach the server, or "" before it listens."""
         if self.server is None or not self._is_listening:
             return ""
-        return joined(self._reached_as(self._config.host), self.server.port)
+        return join_host_port(self._reached_as(self._config.host), self.server.port)
 
     @property
     def http_url(self) -> str:
@@ -184,23 +184,23 @@ class ReplicaProcess:
 
     def start(self) -> None:
         """Start listening, sending heartbeats and following the leaders. Raises ServerStartError."""
-        start = start_near if self._any_port else start_server
+        start = start_with_port_fallback if self._any_port else start_server
         server = start(self._predictor, self._clock, self._config, self._impressions)
         self._is_listening = True
         self._begin(server)
 
-    def start_unheard(self) -> None:
+    def start_without_listening(self) -> None:
         """Start like start(), but leave the shared port's connections to others until listen()."""
         self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
 
     def start_when_ready(self) -> None:
         """Start now and listen once the replica is ready. Any failure is reported in heartbeats."""
-        self.start_unheard()
+        self.start_without_listening()
         thread = threading.Thread(target=self._listen_ready, name="replica-open", daemon=True)
         self.replica.when_ready(thread.start)
 
     def listen(self) -> None:
-        """Start listening after start_unheard(), once weights are loaded. No-op if listening or withdrawn.
+        """Start listening after start_without_listening(), once weights are loaded. No-op if listening or withdrawn.
 
         Raises ServerStartError, or the errors of Predictor.predict().
         """

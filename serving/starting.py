@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.serving.errors import ServerStartError
-from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.impressions import ImpressionSink
 
-    AnyServer = PredictServer | AnsweringProcesses
+    AnyServer = PredictServer | MultiprocessServer
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ def server_of(
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
     """Create a single-process or multi-process server without starting it."""
-    kind = PredictServer if config.processes == 1 else AnsweringProcesses
+    kind = PredictServer if config.processes == 1 else MultiprocessServer
     return kind(predictor, clock, config, impressions)
 
 
@@ -54,10 +54,10 @@ def http_url(server: AnyServer, host: str | None = None) -> str:
     if server.http_port is None:
         return ""
     scheme = "http" if config.tls is None else "https"
-    return f"{scheme}://{joined(host or config.http_host, server.http_port)}"
+    return f"{scheme}://{join_host_port(host or config.http_host, server.http_port)}"
 
 
-def start_near(
+def start_with_port_fallback(
     predictor: Predictor,
     clock: Clock,
     config: ServingConfig,

@@ -20,7 +20,7 @@ PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stab
 # Least share of a chart that its lines and labels cover.
 LEAST_INK = 0.01
 # For whatever a page must show; on a busy machine it takes its time.
-PATIENCE_MS = 60_000.0
+TIMEOUT_MS = 60_000.0
 _QUIET = (
     *("--disable-gpu", "--disable-quic", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
@@ -57,19 +57,19 @@ def opened(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
         locale="en-GB",
         timezone_id="UTC",
     )
-    context.set_default_timeout(PATIENCE_MS)
+    context.set_default_timeout(TIMEOUT_MS)
     page = context.new_page()
     said: list[str] = []
     page.on("console", lambda message: said.append(f"{message.type}: {message.text}"))
     page.on("pageerror", lambda error: said.append(f"error: {error}"))
-    asked: list[str] = []
-    page.on("request", lambda request: asked.append(request.url))
+    requested: list[str] = []
+    page.on("request", lambda request: requested.append(request.url))
     try:
         page.goto(url)
         yield page
         assert said == []
         origin = url.rstrip("/") if url.startswith("http") else url
-        assert [one for one in asked if not one.startswith((origin, "data:", "blob:"))] == []
+        assert [one for one in requested if not one.startswith((origin, "data:", "blob:"))] == []
     finally:
         context.close()
 

@@ -25,7 +25,8 @@ def compile_for_jobs() -> None:
     """What small jobs do, from their made-up streams to replicas."""
     from tests.e2e.jobs import job_text
     from tests.e2e.plans import Job, plan_of
-    from trilith.job import parse_job, resolve
+    from trilith.job import parse_job
+    from trilith.job.planner import resolve
     from trilith.job.warmup import warm_up
 
     store = Path("never-written")

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.home import use_temporary_home
-from tests.ports import refusing
+from tests.ports import rejecting
 from tests.ray_cluster import cluster, shared_folder
 from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import sync_nothing
@@ -43,7 +43,7 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # Tests reach what they start themselves: no client of an object store asks the cloud's metadata service for credentials, and one
 # that was given no server finds nobody.
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true")
-os.environ["AWS_ENDPOINT_URL"] = f"http://{refusing()}"
+os.environ["AWS_ENDPOINT_URL"] = f"http://{rejecting()}"
 
 use_temporary_home()
 sync_nothing()

@@ -36,7 +36,7 @@ def _held() -> socket.socket:
     return taken
 
 
-def refusing() -> str:
+def rejecting() -> str:
     """An address that refuses every connection. It is this process's, so nobody else is ever met there."""
     return f"127.0.0.1:{_held().getsockname()[1]}"
 

@@ -29,7 +29,7 @@ def test_the_page_shows_what_the_command_wrote(name: str) -> None:
     assert f"](evidence/{name}.png)" in page
 
 
-def test_a_page_without_a_place_for_a_table_is_refused() -> None:
+def test_a_page_without_a_place_for_a_table_is_rejected() -> None:
     with pytest.raises(ValueError, match="experiment: sync"):
         with_tables("# Evidence\n", "sync", {"command": "", "over": "", "tables": []})
 

@@ -22,7 +22,7 @@ def number_formats(node: Any) -> list[str | None]:
     return [found for child in children for found in number_formats(child)]
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     body: Any
     headers: http.client.HTTPMessage
@@ -45,32 +45,32 @@ class Web:
             return http.client.HTTPConnection(self.address, timeout=DEADLINE_S)
         return http.client.HTTPSConnection(self.address, timeout=DEADLINE_S, context=self._context)
 
-    def send(self, connection, path: str, body: Any = None, verb: str = "", **headers) -> Answer:
+    def send(self, connection, path: str, body: Any = None, verb: str = "", **headers) -> Response:
         """body: bytes as they are, anything else as JSON; None: a GET."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         verb = verb or ("GET" if body is None else "POST")
         connection.request(verb, path, data, self._headers | named)
         response = connection.getresponse()
-        return Answer(response.status, json.loads(response.read()), response.headers)
+        return Response(response.status, json.loads(response.read()), response.headers)
 
-    def unchecked(self, path: str, body: Any = None, verb: str = "", **headers) -> Answer:
+    def unchecked(self, path: str, body: Any = None, verb: str = "", **headers) -> Response:
         with closing(self.connect()) as connection:
             return self.send(connection, path, body, verb, **headers)
 
-    def ask(self, path: str, body: Any = None, **headers) -> Answer:
+    def ask(self, path: str, body: Any = None, **headers) -> Response:
         """The answer is as the document says, and so is a request that is answered."""
-        answer = self.unchecked(path, body, **headers)
+        respond = self.unchecked(path, body, **headers)
         name = path.partition("?")[0]
         name = "/v1/events/{stream}" if name.startswith("/v1/events/") else name
         operation = self.document["paths"][name]["get" if body is None else "post"]
-        told = operation["responses"][str(answer.status)]
-        if "$ref" in told:
-            told = self.document["components"]["responses"][told["$ref"].rpartition("/")[2]]
-        self._check(answer.body, told)
-        if answer.status == 200 and body is not None and not isinstance(body, bytes):
+        reported = operation["responses"][str(respond.status)]
+        if "$ref" in reported:
+            reported = self.document["components"]["responses"][reported["$ref"].rpartition("/")[2]]
+        self._check(respond.body, reported)
+        if respond.status == 200 and body is not None and not isinstance(body, bytes):
             self._check(body, operation["requestBody"])
-        return answer
+        return respond
 
     def status(self, path: str) -> int | None:
         """None: nobody answers."""
@@ -83,6 +83,6 @@ class Web:
     def document(self) -> dict[str, Any]:
         return self.unchecked("/openapi.json").body
 
-    def _check(self, value: Any, told: dict[str, Any]) -> None:
-        schema = told["content"]["application/json"]["schema"]
+    def _check(self, value: Any, reported: dict[str, Any]) -> None:
+        schema = reported["content"]["application/json"]["schema"]
         Draft202012Validator({**schema, "components": self.document["components"]}).validate(value)

@@ -25,7 +25,7 @@ def load_stored_model(
     plan: Plan,
     checkpoint: str | None,
     clock: Clock,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     *,
     shared: bool = False,
     buckets: BucketRange | None = None,
@@ -34,7 +34,7 @@ def load_stored_model(
 
     checkpoint: An epoch or a snapshot name. None means the newest checkpoint, or the last good one while the
         guard holds publishing.
-    say: Receives warnings, such as about damaged files.
+    notify: Receives warnings, such as about damaged files.
     shared: Keep the rows in shared memory. buckets: The buckets to load (default: all).
     Raises NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
     """
@@ -43,9 +43,9 @@ def load_stored_model(
     store = OfflineStore.at(plan.store.url)
     if checkpoint is None and store.is_held:
         checkpoint = LAST_GOOD
-        say(
+        notify(
             "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
             "is used; choose another with --epoch"
         )
     manifest = store.manifest(checkpoint)
-    return read_model(plan, store.location, manifest, clock, say, shared=shared, buckets=buckets)
+    return read_model(plan, store.location, manifest, clock, notify, shared=shared, buckets=buckets)

@@ -18,34 +18,59 @@ _TABLE = {
     ("cluster", ""): "cli face>api job",
     ("cluster", "base"): "figures>formatting",
     ("cluster", "cli.terminal"): "access_options command_line console console_app standard_streams",
-    ("cluster", "job"): "ahead bases checkpoint_model job_document>document learning>train_section "
+    ("cluster", "job"): "ahead bases>base_models checkpoint_model job_document>document learning>train_section "
     "operation>operator_sections plan stream warmup",
     ("cluster", "tools"): "compare demo evaluation load report scoring stored_model",
     ("cluster.admin", "cli"): "cli>admin",
+    ("cluster.admin.cli", "cli.admin"): "operating>long_operations",
     ("cluster.ahead", "base.jit"): "signatures",
+    ("cluster.ahead", "job.ahead"): "job_alone>standalone_plan",
+    ("cluster.cli", "cli"): "running>run_setup serving>serve_local",
+    ("cluster.compare", "tools.compare"): "contenders>configurations entrants>trials hopeless>early_stopping "
+    "race>pruning",
+    ("cluster.coordinator", "cluster.coordinator"): "job>context under_way>operation_tracker",
+    ("cluster.face", "api"): "given_events>iterable_events",
+    ("cluster.fleet.ray", "cluster.fleet.ray"): "inquiry>node_check room>capacity",
     ("cluster.fleet.ray", "ingest.sources"): "ray_data",
+    ("cluster.job", "job"): "page_roles>slate_roles resolve>planner revealed>label_leakage",
+    ("cluster.job.data_notes", "job.data_notes"): "glance>preview",
+    ("model", "model"): "listed_texts>list_parsing written_numbers>formatted_numbers",
+    ("model.kernels", "model.kernels"): "memories>sequences pages>slates tallies>counters",
     ("ps", "base"): "arrays attention>stopwatch clock errors fingerprint local_path log_format machine priority "
     "redaction section switching wording>units",
     ("ps", "base.jit"): "kernel_folder kernel_target",
     ("ps", "base.rpc"): "addresses health listening",
+    ("ps", "ps"): "faults>grpc_errors",
     ("ps.kernels", "base.jit"): "jit>decorators turns>compile_lock",
+    ("ps.kernels", "ps.kernels"): "memories>sequences tallies>counters",
     ("ps.net", "base"): "allocator watched_files",
     ("ps.net", "base.rpc"): "arrivals backlog brief_calls call_threads certificates grpc_private grpc_server "
     "http_calls http_connections http_intake http_server intake openapi service_keys slow_clients stream_window "
     "tls tokens tracing undecodable web_server",
+    ("ps.optimizers", "ps.optimizers"): "begun_state>initial_state",
+    ("ps.store", "ps.store"): "differences>compatibility history>changed_fids upkeep>maintenance",
+    ("ps.table", "ps.table"): "room>capacity",
     ("serving", "base"): "process_channel",
-    ("serving", "serving.client"): "roster service_client upstream",
-    ("serving", "serving.multiprocess"): "answering answering_process answering_processes early_fork "
-    "fork_client fork_server merged_metrics process_messages shared_model shared_port",
-    ("serving", "serving.predict"): "direct inputs predictor query",
+    ("serving", "serving.client"): "roster>server_list service_client upstream",
+    ("serving", "serving.multiprocess"): "answering>child answering_process>child_handle "
+    "answering_processes>process_pool early_fork fork_client fork_server merged_metrics process_messages "
+    "shared_model shared_port",
+    ("serving", "serving.predict"): "direct>fast_path inputs predictor query",
     ("serving", "serving.replica"): "changeover encoding evidence follower freshness replication row_memory "
     "row_store served_blocks shard_set shard_tables store_replication weights",
-    ("serving", "serving.server"): "answers impressions json_messages metrics model_server model_set over_http "
-    "port_claims request_counts router served_models service traffic_split",
+    ("serving", "serving.server"): "answers>handlers impressions json_messages metrics model_server model_set "
+    "over_http>http_api port_claims request_counts router served_models service traffic_split",
     ("serving", "serving.sharded"): "other_parts part part_client part_exchange rows_service version_rules",
     ("worker", "ingest"): "arrow events_pb2 events_pb2_grpc events_service joiner kafka log sink sources",
+    ("worker.events_service", "ingest.events_service"): "over_http>http_endpoints",
+    ("worker.guard", "worker.guard"): "clumps>overdispersion figures>window_metrics",
+    ("worker.joiner", "ingest.joiner"): "standing>status written>written_keys",
     ("worker.kernels", "ingest.kernels"): "clicks draws joining",
+    ("worker.log", "ingest.log"): "turns>group_commit",
+    ("worker.sources", "ingest.sources"): "log_files>unrelated_files plain_json>fast_json "
+    "plain_numbers>localized_numbers",
     ("worker.stream", "ingest.stream"): "event_times events prefetch",
+    ("worker.stream", "worker.stream"): "passing_faults>transient_errors steadiness>determinism",
 }  # fmt: skip
 _MOVED = {
     f"trilith.{old}.{names[0]}": ".".join(filter(None, ("trilith", new, names[-1])))

@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.priority import run_behind_answers
+from trilith.base.priority import run_behind_serving
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,7 +60,7 @@ class WorkerActor:
         return not self._thread.is_alive()
 
     def _work(self) -> None:
-        run_behind_answers()
+        run_behind_serving()
         try:
             self._loop.run(self._stop)
         except BaseException as error:  # noqa: BLE001  told to whoever stays

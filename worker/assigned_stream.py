@@ -45,7 +45,7 @@ class AssignedStream:
     """The part of the stream that one assignment covers. Not thread-safe.
 
     Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
-    the latest event time trained on, `batches` is the number of batches recorded, and `standings` holds each
+    the latest event time trained on, `batches` is the number of batches recorded, and `states` holds each
     shard's positions at take_up().
     """
 
@@ -71,7 +71,7 @@ class AssignedStream:
         self.assignment = assignment
         self.event_ts_us = 0
         self.batches = 0
-        self.standings: Sequence[Positions] = ()
+        self.states: Sequence[Positions] = ()
         self.ledger = Ledger(
             new_metrics(metrics),
             quarantine,
@@ -117,7 +117,7 @@ class AssignedStream:
 
         Records that all shards had at take_up() were counted by their sender, or never will be.
         """
-        counted, all_had = dict(self.ledger.positions), oldest(self.standings)
+        counted, all_had = dict(self.ledger.positions), oldest(self.states)
         for name in self._names():
             if name in all_had:
                 counted[name] = max(all_had[name], counted.get(name, 0))
@@ -139,8 +139,8 @@ class AssignedStream:
             self._left_behind = None
         _fence(shards, self._names(), self.assignment.generation, suspects)  # 1
         client = RoutingClient(shards)
-        self.standings = client.all_positions()  # 2
-        newest, lowest = self._newest(), oldest(self.standings)
+        self.states = client.all_positions()  # 2
+        newest, lowest = self._newest(), oldest(self.states)
         self.uneven = {name: at for name, at in newest.items() if at > lowest[name]}
         self._settle_doubts()
         self._is_settled = True
@@ -184,14 +184,14 @@ class AssignedStream:
         """Return the furthest position that any shard has reached in each owned partition."""
         own = set(self._names())
         return {
-            name: max(each[name] for each in self.standings)
-            for name in (self.standings[0] if self.standings else ())
+            name: max(each[name] for each in self.states)
+            for name in (self.states[0] if self.states else ())
             if name in own
         }
 
     def _settle_doubts(self) -> None:
         """Record the in-doubt pushes that all shards turn out to have applied."""
-        lowest = oldest(self.standings)
+        lowest = oldest(self.states)
         for spans, outcome in list(self._doubts.items()):
             if all(span.end <= lowest.get(span.partition, 0) for span in spans):
                 self.account([outcome])

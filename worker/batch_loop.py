@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.alignment import Membership
 from trilith.ps.handle import AligningShard
-from trilith.ps.kernels.tallies import TICK_S
+from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.stream import stage_of
 from trilith.worker.alignment import (
     MAX_DRIFT_S,
@@ -19,7 +19,7 @@ from trilith.worker.alignment import (
     LeftBehindError,
 )
 from trilith.worker.enrichment import EnrichingLearner
-from trilith.worker.example_learners import example_learner, is_at_hand
+from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.pipeline import PipelinedLearner
@@ -56,7 +56,7 @@ class OpenStream(Protocol):
     def __call__(
         self,
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
@@ -64,7 +64,7 @@ class OpenStream(Protocol):
         /,
     ) -> Passes:
         """partitions: The partition names in the first pass.
-        standings: Each shard's positions. Reading starts at the oldest.
+        states: Each shard's positions. Reading starts at the oldest.
         only_uneven: Read only the records that some shards have applied and others have not.
         is_over: Returns whether to end a live stream.
         windows: Aligns the stream with the streams of other workers, if there are any.
@@ -155,7 +155,7 @@ class BatchLoop:
 
         alignment = None if only_uneven else self._alignment(own, client, is_over)
         passes = self._open_stream(  # 3
-            own.partitions, stream.standings, own.skips, only_uneven, is_over, alignment
+            own.partitions, stream.states, own.skips, only_uneven, is_over, alignment
         )
         for number, batches in passes:
             # Validate on the first pass only. Later passes would inflate the metrics.
@@ -220,7 +220,7 @@ class BatchLoop:
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.things)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
-        if settings.grain == "example" or (settings.grain == "auto" and is_at_hand(client)):
+        if settings.grain == "example" or (settings.grain == "auto" and has_local_shard(client)):
             return example_learner(
                 model, self._layout, client, own.generation, stages, compensation
             )
@@ -243,7 +243,7 @@ class BatchLoop:
         interruption: Callable[[], Interruption | None],
     ) -> bool:
         """Train on prefetched batches until they end (return True) or an interruption occurs."""
-        under_way = 0
+        in_flight = 0
         while (reason := interruption()) is None:
             try:
                 ready = None if learner.is_full else self._read(ahead, learner)
@@ -257,17 +257,17 @@ class BatchLoop:
                 # Fail before training on the batch if a group-by column is missing.
                 stream.ledger.groups_of(ready.prepared.records)
                 learner.offer(ready)
-                under_way += 1
+                in_flight += 1
                 if not learner.is_full:
                     continue
             if learner.has_next:
                 learner.advance()  # 4
             learned = learner.collect()
             stream.account(learned)
-            under_way -= len(learned)
+            in_flight -= len(learned)
             if learned:
                 self._stages.moved()
-            elif not under_way:
+            elif not in_flight:
                 self._stages.moved(self._quiet_s)
             stream.ledger.check_usable()
         if reason == "land":

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     Connect = Callable[[Leader, int], ShardHandle]
 
 
-class Connections:
+class LeaderConnections:
     """A cache of shard handles, keyed by leader. Only abandon_replaced() is thread-safe."""
 
     def __init__(self, connect: Connect) -> None:

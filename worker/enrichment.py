@@ -11,7 +11,7 @@ import numpy as np
 from trilith.model.assemble import concatenated, select
 from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.ps.merge_rules import MergeRule
     from trilith.worker.learners import Learner, Outcome
-    from trilith.worker.stream.preparation import Prepared, Seen
+    from trilith.worker.stream.preparation import CountedExamples, Prepared
 
 
 class _InFlight(NamedTuple):
@@ -79,7 +79,7 @@ class EnrichingLearner(ForwardingLearner):
                 examples, event_ts_us = self._enrich(seen, updates, in_flight)
                 batch = _trained_part(batch, examples, seen.learned)
                 state = BatchState(updates, event_ts_us, survives_drop=True)
-            records = Rows(prepared.records.columns, batch.event_ts_us)
+            records = InputRows(prepared.records.columns, batch.event_ts_us)
             for one in self._enrichers:
                 batch = one.as_served(batch, records)
             prepared = replace(prepared, batch=batch, seen=None)
@@ -96,7 +96,7 @@ class EnrichingLearner(ForwardingLearner):
         return outcomes
 
     def _enrich(
-        self, seen: Seen, updates: dict[str, StateUpdate], in_flight: list[_InFlight]
+        self, seen: CountedExamples, updates: dict[str, StateUpdate], in_flight: list[_InFlight]
     ) -> tuple[Examples, int]:
         """Run the enrichers, adding to `updates` and `in_flight`. Also return the newest counted time."""
         examples = Examples.for_training(
@@ -132,7 +132,7 @@ class EnrichingLearner(ForwardingLearner):
 
 
 def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
-    """Copy enriched values into the batch that is trained on. `rows` is Seen.learned."""
+    """Copy enriched values into the batch that is trained on. `rows` is CountedExamples.learned."""
     if rows is None:
         return replace(batch, columns=examples.columns, dense=examples.dense)
     source = examples.batch

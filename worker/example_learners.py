@@ -22,7 +22,7 @@ from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import ExamplePush, RowGradients
 from trilith.worker.learners import Ready, SynchronousLearner
 from trilith.worker.step import (
-    Learned,
+    BatchResult,
     empty_step,
     errors_of,
     labels_of,
@@ -97,7 +97,7 @@ class ExampleLearner(SynchronousLearner):
             )
         self._shard = shard
 
-    def _learn(self, ready: Ready) -> Learned:
+    def _learn(self, ready: Ready) -> BatchResult:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
         examples = self._examples_of(ready)
@@ -114,12 +114,12 @@ class ExampleLearner(SynchronousLearner):
             learned = self._shard.learn_examples(examples)
             if scaling is not None and learned is not None and known is not None:
                 learned = scaling.scaled(batch, log_odds(learned), known)
-            return Learned(learned, gradients=examples.statistics)
+            return BatchResult(learned, gradients=examples.statistics)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
             step = empty_step(batch).without_gradients(reason)
             receipt = self._shard.push(step.push(self._generation, state))
-            return Learned(None, reason if receipt.applied else None)
+            return BatchResult(None, reason if receipt.applied else None)
         finally:
             self._stages.add("compute", clock.monotonic_s() - began_s)
 
@@ -242,6 +242,6 @@ def _observed(
     return {SCALING: scaling.observed(batch, log_odds(probabilities), known)}
 
 
-def is_at_hand(client: RoutingClient) -> bool:
+def has_local_shard(client: RoutingClient) -> bool:
     """Return whether the job's only shard is in this process, as per-example training requires."""
     return len(client.shards) == 1 and isinstance(client.shards[0], ExampleShard)

@@ -42,7 +42,7 @@ _ROWS_PER_COPY = 2_000
 _MOST_ROWS = 2_000_000
 
 
-class Compared(NamedTuple):
+class FrozenPredictions(NamedTuple):
     """Row indices into a batch, int64[n], and the frozen model's predictions for them, float32[n]."""
 
     rows: I64
@@ -82,26 +82,26 @@ class FrozenModel:
         self._weights = None
         self._clock_us = 0
 
-    def ask(self, batch: Batch) -> Compared | None:
+    def ask(self, batch: Batch) -> FrozenPredictions | None:
         """Return the frozen model's predictions for a sample of a just-trained batch, or None."""
         if not self._shards or not batch.size:
             return None
         self._examples += self._share * batch.size
         self._rows += _ROWS_PER_FID * (self._fields * batch.size + _FIDS_PER_BATCH)
-        if self._weights is None and not self._is_paid:
+        if self._weights is None and not self._has_budget:
             return None
         self._clock_us = max(self._clock_us, int(batch.event_ts_us.max()))
-        compared = None if self._weights is None else self._predict_ripe(batch)
+        compared = None if self._weights is None else self._predict_due(batch)
         is_old = self._clock_us >= self._frozen_us + _LATEST * self._delay_us
         if is_old or self._examples < 1:
             self._weights = None
-        if self._weights is None and self._is_paid:
+        if self._weights is None and self._has_budget:
             self.freeze()
             self._rows = max(0.0, self._rows - self._rows_copied - _ROWS_PER_COPY)
         return compared
 
     @property
-    def _is_paid(self) -> bool:
+    def _has_budget(self) -> bool:
         """Whether the budget covers a copy and enough predictions."""
         return (
             self._examples >= _LEAST_EXAMPLES and self._rows >= self._rows_copied + _ROWS_PER_COPY
@@ -130,7 +130,7 @@ class FrozenModel:
         logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
         return loss_of(self._model).predictions(logits)
 
-    def _predict_ripe(self, batch: Batch) -> Compared | None:
+    def _predict_due(self, batch: Batch) -> FrozenPredictions | None:
         """Predict the examples for which the copy has the right age, as far as the budget allows."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
@@ -138,4 +138,4 @@ class FrozenModel:
         if not len(rows):
             return None
         self._examples -= len(rows)
-        return Compared(rows, self.predict(select(batch, rows)))
+        return FrozenPredictions(rows, self.predict(select(batch, rows)))

@@ -73,7 +73,7 @@ class WorkerHeartbeat:
     examples_per_s: float = 0.0
     event_ts_us: int = 0
     barrier: int | None = None
-    answered: int = 0
+    responded: int = 0
     suspects: tuple[int, ...] = ()
     stages: Mapping[str, float] = field(default_factory=dict)
     error: Exception | None = None
@@ -102,7 +102,7 @@ class DesiredWorkerState:
     stop: bool = False
 
 
-class Coordination(Protocol):
+class WorkerCoordination(Protocol):
     """The coordinator's interface for workers.
 
     Raises JobBusyError if it is temporarily unreachable. The worker then keeps its last desired state.

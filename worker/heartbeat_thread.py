@@ -17,7 +17,12 @@ if TYPE_CHECKING:
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed
-    from trilith.worker.heartbeat import Assignment, Coordination, DesiredWorkerState, WorkerPhase
+    from trilith.worker.heartbeat import (
+        Assignment,
+        DesiredWorkerState,
+        WorkerCoordination,
+        WorkerPhase,
+    )
     from trilith.worker.stages import Stages
     from trilith.worker.state import WorkerState
 
@@ -46,7 +51,7 @@ class HeartbeatThread:
     def __init__(
         self,
         identity: WorkerIdentity,
-        coordination: Coordination,
+        coordination: WorkerCoordination,
         clock: Clock,
         stages: Stages,
         beat_s: float,
@@ -65,7 +70,7 @@ class HeartbeatThread:
         self._on_routing = on_routing
         self._changed = threading.Condition()
         # The status that the training thread last set.
-        self._standing = self._idle
+        self._state = self._idle
         self._desired: DesiredWorkerState | None = None
         self._received = self._begun = self._delivered = 0
         self._is_urgent = self._closed = False
@@ -94,10 +99,10 @@ class HeartbeatThread:
 
     @property
     def received(self) -> int:
-        """The number of desired-state changes received, for use with wait_for_orders()."""
+        """The number of desired-state changes received, for use with wait_for_desired_state()."""
         return self._received
 
-    def wait_for_orders(self, seen: int, timeout_s: float) -> bool:
+    def wait_for_desired_state(self, seen: int, timeout_s: float) -> bool:
         """Wait until more than `seen` desired states have arrived. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
@@ -107,17 +112,17 @@ class HeartbeatThread:
     def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
         """Report under this assignment from now on, starting from `state`."""
         with self._changed:
-            self._standing = replace(
+            self._state = replace(
                 self._idle,
                 generation=None if assignment is None else assignment.generation,
                 continues=assignment is not None and assignment.continues,
                 state=state,
                 counted={} if state is None else dict(state.positions),
                 examples=0 if state is None else state.examples,
-                answered=self._standing.answered,
+                responded=self._state.responded,
             )
 
-    def stand(
+    def set_phase(
         self,
         seen: int,
         phase: WorkerPhase,
@@ -133,8 +138,8 @@ class HeartbeatThread:
         with self._changed:
             if seen != self._received:
                 return
-            before, desired = self._standing, self._desired
-            self._standing = replace(
+            before, desired = self._state, self._desired
+            self._state = replace(
                 before,
                 phase=phase,
                 barrier=barrier,
@@ -142,36 +147,34 @@ class HeartbeatThread:
                 error=error,
                 routing_version=None if desired is None else desired.routing_table.version,
             )
-            if self._standing != before:
+            if self._state != before:
                 self._is_urgent = True
                 self._changed.notify_all()
 
-    def go_on(self, desired: DesiredWorkerState) -> None:
+    def resume(self, desired: DesiredWorkerState) -> None:
         """Set the phase to "learning", unless a desired state newer than `desired` has arrived."""
         with self._changed:
-            if desired is self._desired and self._standing.phase == "waiting":
-                self._standing = replace(self._standing, phase="learning", suspects=())
+            if desired is self._desired and self._state.phase == "waiting":
+                self._state = replace(self._state, phase="learning", suspects=())
                 self._is_urgent = True
                 self._changed.notify_all()
 
     def count(self, examples: int, event_ts_us: int) -> None:
         """Set the number of examples trained on under this assignment, and their latest event time."""
         with self._changed:
-            self._standing = replace(self._standing, examples=examples, event_ts_us=event_ts_us)
+            self._state = replace(self._state, examples=examples, event_ts_us=event_ts_us)
 
     def keep(
         self, state: WorkerState, counted: Positions, observed: Observed | None = None
     ) -> None:
         """Set the state, counted positions and guard summary to report. Do not mutate them afterwards."""
         with self._changed:
-            self._standing = replace(
-                self._standing, state=state, counted=counted, observed=observed
-            )
+            self._state = replace(self._state, state=state, counted=counted, observed=observed)
 
-    def answer(self, state_request: int) -> None:
+    def respond(self, state_request: int) -> None:
         """Report that the state last passed to keep() fulfills this state request."""
         with self._changed:
-            self._standing = replace(self._standing, answered=state_request)
+            self._state = replace(self._state, responded=state_request)
             self._is_urgent = True
             self._changed.notify_all()
 
@@ -201,13 +204,13 @@ class HeartbeatThread:
                         return
                     self._is_urgent = False
                     self._begun += 1
-                    standing = self._standing
+                    state = self._state
                 # A new assignment restarts the example count.
-                is_other = standing.generation != generation
-                learned = 0 if is_other else standing.examples - counted
-                counted, generation = standing.examples, standing.generation
+                is_other = state.generation != generation
+                learned = 0 if is_other else state.examples - counted
+                counted, generation = state.examples, state.generation
                 rate.add(max(0, learned), self._clock.monotonic_s())
-                reached = self._report(standing, rate.per_s or 0.0)
+                reached = self._report(state, rate.per_s or 0.0)
                 with self._changed:
                     self._changed.wait_for(
                         # Do not retry early if the coordinator was unreachable.
@@ -219,10 +222,10 @@ class HeartbeatThread:
                 self._failure = error
                 self._changed.notify_all()
 
-    def _report(self, standing: WorkerHeartbeat, examples_per_s: float) -> bool:
+    def _report(self, state: WorkerHeartbeat, examples_per_s: float) -> bool:
         """Send a heartbeat and store the response. Return False if the coordinator is unreachable."""
         number = self._begun
-        heartbeat = heartbeat_of(standing, self._stages, examples_per_s, self._unread())
+        heartbeat = heartbeat_of(state, self._stages, examples_per_s, self._unread())
         try:
             desired = self._coordination.worker_heartbeat(heartbeat)
         except JobBusyError:
@@ -241,8 +244,8 @@ class HeartbeatThread:
                 is_moved = known is None or desired != replace(
                     known, state_request=desired.state_request, wait=desired.wait
                 )
-                if is_moved and self._standing.phase in ("finished", "held"):
-                    self._standing = replace(self._standing, phase="waiting", barrier=None)
+                if is_moved and self._state.phase in ("finished", "held"):
+                    self._state = replace(self._state, phase="waiting", barrier=None)
             self._changed.notify_all()
         if not outdated:
             self._on_routing(desired.routing_table)
@@ -250,12 +253,12 @@ class HeartbeatThread:
 
 
 def heartbeat_of(
-    standing: WorkerHeartbeat, stages: Stages, examples_per_s: float, unread: str | None
+    state: WorkerHeartbeat, stages: Stages, examples_per_s: float, unread: str | None
 ) -> WorkerHeartbeat:
     """Build a heartbeat from the worker's status and the training thread's stage timings."""
-    is_learning = standing.phase == "learning" or bool(standing.suspects)
+    is_learning = state.phase == "learning" or bool(state.suspects)
     return replace(
-        standing,
+        state,
         examples_per_s=examples_per_s,
         stages=stages.seconds,
         stalled_s=stages.stalled_s if is_learning else 0.0,

@@ -11,12 +11,12 @@ from trilith.model.flatten import flatten
 from trilith.model.lookup import LookupBuilder
 from trilith.worker.step import (
     NO_STATE,
+    BatchResult,
     BatchState,
-    Learned,
     empty_step,
     not_finite,
-    spared_step,
     step_of,
+    step_without_outliers,
 )
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import Pulled, PushReceipt
     from trilith.worker.stages import Stages
-    from trilith.worker.step import Compensation, Step
+    from trilith.worker.step import Compensation, TrainingStep
     from trilith.worker.stream.preparation import Prepared
 
 
@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
     """A batch and the result of training on it."""
 
     prepared: Prepared
-    learned: Learned
+    learned: BatchResult
 
 
 class Learner(Protocol):
@@ -179,7 +179,7 @@ class SynchronousLearner:
         del deadline_s
         return True
 
-    def _learn(self, ready: Ready) -> Learned:
+    def _learn(self, ready: Ready) -> BatchResult:
         raise NotImplementedError
 
 
@@ -200,7 +200,7 @@ class BatchLearner(SynchronousLearner):
         self._model = model
         self._client = client
 
-    def _learn(self, ready: Ready) -> Learned:
+    def _learn(self, ready: Ready) -> BatchResult:
         batch, clock = ready.prepared.batch, self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "pull"
         pulled = None
@@ -219,14 +219,14 @@ class BatchLearner(SynchronousLearner):
         except NonFiniteGradientError as error:
             assert pulled is not None  # noqa: S101  # an empty batch has no gradients
             inputs = Inputs(batch, ready.lookups, pulled.rows, pulled.dense)
-            step = spared_step(self._model, inputs, not_finite(error))
+            step = step_without_outliers(self._model, inputs, not_finite(error))
             receipt = self._push(ready, step, pulled)
         self._stages.add("pull", pulled_s - began_s)
         self._stages.add("compute", computed_s - pulled_s)
         self._stages.add("push", clock.monotonic_s() - computed_s)
         return step.learned(applied=receipt.applied)
 
-    def _push(self, ready: Ready, step: Step, pulled: Pulled | None) -> PushReceipt:
+    def _push(self, ready: Ready, step: TrainingStep, pulled: Pulled | None) -> PushReceipt:
         if self._compensation is not None and pulled is not None:
             step = self._compensation.applied_to(step, ready.prepared, pulled)
         # Even if the call fails, it may have reached some shards.

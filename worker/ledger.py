@@ -11,7 +11,7 @@ import numpy as np
 from trilith.worker.errors import MetricsError
 from trilith.worker.quarantine import QuarantineState
 from trilith.worker.state import WorkerState
-from trilith.worker.step import Learned
+from trilith.worker.step import BatchResult
 from trilith.worker.stream.reader import LOST
 from trilith.worker.usability import Usability
 
@@ -83,7 +83,7 @@ class Ledger:
         self._count_scores()
         return self._metrics
 
-    def account(self, prepared: Prepared, learned: Learned) -> int:
+    def account(self, prepared: Prepared, learned: BatchResult) -> int:
         """Record a batch's outcome and return the number of examples trained on.
 
         Replayed examples and batches that were already applied are not counted again. If MetricsError is
@@ -94,7 +94,7 @@ class Ledger:
             learned = learned.of_first(prepared.batch.size)
         if learned.spoilers is not None and learned.probabilities is not None:
             prepared, left = prepared.without(learned.spoilers, SPOILER)
-            learned = Learned(learned.probabilities[left], gradients=learned.gradients)
+            learned = BatchResult(learned.probabilities[left], gradients=learned.gradients)
         return self._account(prepared, learned, self.groups_of(prepared.records))
 
     def state(self) -> WorkerState:
@@ -159,7 +159,7 @@ class Ledger:
         return {name: records.columns.column(name) for name in names}
 
     def _account(
-        self, prepared: Prepared, learned: Learned, groups: Mapping[str, GroupKeys] | None
+        self, prepared: Prepared, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
     ) -> int:
         records, batch = prepared.records, prepared.batch
         self.quarantine.add(records.rejected)
@@ -183,7 +183,7 @@ class Ledger:
             self._compare(batch, batch.labels, probabilities)
             if self._observer is not None:
                 self._observer.observe(batch, probabilities, learned.gradients)
-        self._note_times(batch.event_ts_us)
+        self._record_times(batch.event_ts_us)
         self.retimed += prepared.retimed
         self.examples += batch.size
         if self._on_batch is not None:
@@ -238,15 +238,15 @@ class Ledger:
                 live[rows], frozen, labels[rows], batch.event_ts_us[rows], weights
             )
 
-    def _judge(self, prepared: Prepared, learned: Learned) -> None:
+    def _judge(self, prepared: Prepared, learned: BatchResult) -> None:
         """Count a batch's unusable records. Records deleted from the source do not count as unusable."""
         records = prepared.records
         rejected = [one for one in records.rejected if one.reason != LOST]
-        lost = len(records.misfits) - len(rejected)
+        lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
-        self._usability.note(count, rejected, learned.dropped)
+        self._usability.record(count, rejected, learned.dropped)
 
-    def _note_times(self, event_ts_us: I64) -> None:
+    def _record_times(self, event_ts_us: I64) -> None:
         """Advance the event clock, and count late examples in the first pass."""
         if not len(event_ts_us):
             return

@@ -16,7 +16,7 @@ from trilith.base.errors import (
 )
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
-from trilith.worker.connections import Connections
+from trilith.worker.connections import LeaderConnections
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
@@ -34,19 +34,24 @@ if TYPE_CHECKING:
     from trilith.ps.routing_table import Leader
     from trilith.worker.batch_loop import Interruption, OpenStream, WorkerSettings
     from trilith.worker.connections import Connect
-    from trilith.worker.heartbeat import Assignment, Coordination, DesiredWorkerState, WorkerPhase
+    from trilith.worker.heartbeat import (
+        Assignment,
+        DesiredWorkerState,
+        WorkerCoordination,
+        WorkerPhase,
+    )
     from trilith.worker.heartbeat_thread import WorkerIdentity
     from trilith.worker.ledger import BatchObserver
 
 logger = logging.getLogger(__name__)
 
 # How often an idle worker checks for a stop request. A new desired state wakes it immediately.
-_LOOK_S = 0.1
+_POLL_S = 0.1
 # The exponential backoff after a shard failure.
 _FIRST_PAUSE_S = 0.02
 _LAST_PAUSE_S = 1.0
 # The worker fails after this many consecutive pushes are rejected as out of order or corrupt.
-_MOST_MISFITS = 20
+_MOST_INVALID_RECORDS = 20
 # Reporting the example count takes a lock, which is too expensive for every small batch.
 _COUNT_EVERY = 16
 # How long to try to report an assignment's final metrics before starting the next assignment.
@@ -70,7 +75,7 @@ class WorkerLoop:
         open_stream: OpenStream,
         make_model: Callable[[], Model],
         layout: FeatureLayout,
-        coordination: Coordination,
+        coordination: WorkerCoordination,
         clock: Clock,
         on_batch: BatchObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
@@ -98,7 +103,7 @@ class WorkerLoop:
                 ObservedColumns.of(layout, settings.metrics), settings.guard, clock.monotonic_s
             )
         )
-        self._connections = Connections(connect)
+        self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
             identity,
             coordination,
@@ -115,10 +120,10 @@ class WorkerLoop:
         # Why work under this assignment has stopped.
         self._standstill: tuple[WorkerPhase, Exception | None] | None = None
         self._letting_go_since_s: float | None = None
-        self._attempts = self._misfits = self._batches = 0
+        self._attempts = self._invalid_records = self._batches = 0
         self._state_at_s = 0.0
         self._reported_batches = self._counted_batches = -1
-        self._answered_request = 0
+        self._responded_request = 0
         # The latest desired state that does not affect the batches in flight.
         self._unchanged: DesiredWorkerState | None = None
 
@@ -129,36 +134,36 @@ class WorkerLoop:
         """
         with self._heartbeats:
             try:
-                while (desired := self._next_orders(stop)) is not None:
-                    self._obey(desired, stop)
+                while (desired := self._next_desired_state(stop)) is not None:
+                    self._reconcile(desired, stop)
                 self._keep_state()
-                self._heartbeats.deliver(_LOOK_S + self._settings.beat_s)
+                self._heartbeats.deliver(_POLL_S + self._settings.beat_s)
             finally:
                 self._connections.close()
 
-    def _next_orders(self, stop: threading.Event) -> DesiredWorkerState | None:
+    def _next_desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
         while not stop.is_set():
-            desired = self._orders(stop)
+            desired = self._desired_state(stop)
             if desired is not None:
                 return None if desired.stop else desired
-            self._rest(0, _LOOK_S)
+            self._rest(0, _POLL_S)
         return None
 
-    def _orders(self, stop: threading.Event) -> DesiredWorkerState | None:
+    def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
         """Return the desired state, if any, after serving a checkpoint's request for state or a pause."""
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired
             if now is None:
                 return None
-            if now.state_request != self._answered_request:
-                self._answered_request = now.state_request
+            if now.state_request != self._responded_request:
+                self._responded_request = now.state_request
                 self._keep_state()
-                self._heartbeats.answer(now.state_request)
+                self._heartbeats.respond(now.state_request)
             if not now.wait or now.stop or stop.is_set():
                 return now
-            self._rest(seen, _LOOK_S)
+            self._rest(seen, _POLL_S)
 
-    def _obey(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
+    def _reconcile(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
         seen = self._heartbeats.received
         if desired is not self._heartbeats.desired:
             return  # a newer desired state has arrived
@@ -170,17 +175,17 @@ class WorkerLoop:
         leaders = desired.routing_table.leaders
         if stream is None or self._standstill is not None:
             phase, error = self._standstill or ("waiting", None)
-            self._stand(seen, phase, desired.barrier, error)
+            self._idle(seen, phase, desired.barrier, error)
         elif desired.barrier is not None and stream.is_even and leaders == self._leaders:
-            self._stand(seen, "held", desired.barrier)
+            self._idle(seen, "held", desired.barrier)
         elif desired.barrier is None and self._has_ended and leaders == self._leaders:
-            self._stand(seen, "finished")
+            self._idle(seen, "finished")
         elif not desired.routing_table.is_whole:
-            self._stand(seen, "waiting")
+            self._idle(seen, "waiting")
         else:
             self._learn(stream, desired, seen, stop)
 
-    def _stand(
+    def _idle(
         self,
         seen: int,
         phase: WorkerPhase,
@@ -191,13 +196,13 @@ class WorkerLoop:
         self._keep_state()
         if barrier is not None and phase == "waiting":
             phase = "held"
-        self._heartbeats.stand(seen, phase, barrier=barrier, error=error)
+        self._heartbeats.set_phase(seen, phase, barrier=barrier, error=error)
         self._stages.moved()  # a requested pause is not a stall
-        self._rest(seen, _LOOK_S)
+        self._rest(seen, _POLL_S)
 
     def _rest(self, seen: int, timeout_s: float) -> None:
         with self._stages.spent_on("wait"):
-            self._heartbeats.wait_for_orders(seen, timeout_s)
+            self._heartbeats.wait_for_desired_state(seen, timeout_s)
 
     def _change_to(self, assignment: Assignment | None) -> None:
         """Release the current assignment and acquire another.
@@ -209,7 +214,7 @@ class WorkerLoop:
             self._keep_state()
             if self._letting_go_since_s is None:
                 self._letting_go_since_s = now_s
-            is_reported = self._heartbeats.deliver(_LOOK_S)
+            is_reported = self._heartbeats.deliver(_POLL_S)
             if not is_reported and now_s - self._letting_go_since_s < _LAST_REPORT_S:
                 return
             if not is_reported:
@@ -217,7 +222,7 @@ class WorkerLoop:
         self._letting_go_since_s = None
         before = self._stream
         self._stream, self._has_ended, self._standstill = None, False, None
-        self._attempts = self._misfits = 0
+        self._attempts = self._invalid_records = 0
         if assignment is None:
             self._heartbeats.take_up(None, None)
             return
@@ -258,7 +263,7 @@ class WorkerLoop:
                 client = stream.take_up(shards, suspects)
             self._leaders = tuple(leaders)
             self._heartbeats.keep(stream.state, stream.counted)
-            self._heartbeats.stand(seen, "learning")
+            self._heartbeats.set_phase(seen, "learning")
             self._has_ended = self._batch_loop.learn(
                 stream,
                 client,
@@ -275,8 +280,8 @@ class WorkerLoop:
             self._standstill = ("waiting", None)
         except (PositionGapError, CorruptMessageError) as error:
             self._leaders = ()
-            self._misfits += 1
-            if self._misfits > _MOST_MISFITS and stream.batches == self._batches:
+            self._invalid_records += 1
+            if self._invalid_records > _MOST_INVALID_RECORDS and stream.batches == self._batches:
                 self._fail(error)
             else:
                 self._pause(stream, seen, [])
@@ -286,12 +291,12 @@ class WorkerLoop:
     def _pause(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:
         """Back off so that failing shards can recover or be replaced."""
         if stream.batches != self._batches:
-            self._attempts = self._misfits = 0
+            self._attempts = self._invalid_records = 0
         self._batches = stream.batches
         pause_s = min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**self._attempts)
         self._attempts += 1
         self._keep_state()
-        self._heartbeats.stand(seen, "waiting", suspects=suspects)
+        self._heartbeats.set_phase(seen, "waiting", suspects=suspects)
         self._rest(seen, pause_s)
 
     def _fail(self, error: Exception) -> None:
@@ -319,13 +324,13 @@ class WorkerLoop:
         self, desired: DesiredWorkerState, stop: threading.Event
     ) -> Interruption | None:
         """Report progress between batches, and return the reason to interrupt training, if any."""
-        self._tell()
+        self._report_progress()
         if stop.is_set():
             return "land"
         now = self._heartbeats.desired
         if now is desired or now is self._unchanged:
             return None
-        now = self._orders(stop)
+        now = self._desired_state(stop)
         if stop.is_set() or now is None or now.stop:
             return "land"
         if now.routing_table.leaders != desired.routing_table.leaders:
@@ -334,11 +339,11 @@ class WorkerLoop:
         own = None if desired.assignment is None else desired.assignment.generation
         if generation != own or now.barrier != desired.barrier:
             return "land"
-        self._heartbeats.go_on(now)
+        self._heartbeats.resume(now)
         self._unchanged = now
         return None
 
-    def _tell(self) -> None:
+    def _report_progress(self) -> None:
         stream = self._stream
         if stream is None or stream.batches == self._reported_batches:
             return

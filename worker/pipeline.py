@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Self
 from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
 from trilith.worker.learners import Outcome
-from trilith.worker.step import empty_step, not_finite, spared_step, step_of
+from trilith.worker.step import empty_step, not_finite, step_of, step_without_outliers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.handle import Pending
+    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import Pulled, PushReceipt
     from trilith.worker.learners import Ready
     from trilith.worker.stages import Stages
-    from trilith.worker.step import Compensation, Step
+    from trilith.worker.step import Compensation, TrainingStep
 
 
 @dataclass(slots=True)
@@ -32,8 +32,8 @@ class _Flight:
     number: int
     ready: Ready
     admitted: bool = False
-    pull: Pending[Pulled] | None = None
-    step: Step | None = None
+    pull: PendingCall[Pulled] | None = None
+    step: TrainingStep | None = None
 
 
 class PipelinedLearner:
@@ -76,7 +76,7 @@ class PipelinedLearner:
         self._offered = self._acknowledged = 0
         self._ahead: deque[_Flight] = deque()
         self._flying: deque[_Flight] = deque()
-        self._uncollected: deque[tuple[_Flight, Step, Pending[PushReceipt]]] = deque()
+        self._uncollected: deque[tuple[_Flight, TrainingStep, PendingCall[PushReceipt]]] = deque()
         self._settled: list[Outcome] = []
         # The number of the first pushed batch of each partition.
         self._first: dict[str, int] = {}
@@ -106,7 +106,7 @@ class PipelinedLearner:
             self._ahead.append(_Flight(self._offered, ready))
             self._offered += 1
         with self._stages.spent_on("pull"), self._noting_failure():
-            self._ask_ahead()
+            self._request_ahead()
 
     def advance(self) -> None:
         """Wait for the next batch's rows, compute it, and start its push. Requires `has_next`."""
@@ -161,7 +161,7 @@ class PipelinedLearner:
             self._raise_failure()
             return flight
 
-    def _compute(self, ready: Ready, pulled: Pulled | None) -> Step:
+    def _compute(self, ready: Ready, pulled: Pulled | None) -> TrainingStep:
         if pulled is None:
             return empty_step(ready.prepared.batch)
         batch, lookups = ready.prepared.batch, ready.lookups
@@ -171,12 +171,12 @@ class PipelinedLearner:
             step.check()
         except NonFiniteGradientError as error:
             inputs = Inputs(batch, lookups, pulled.rows, pulled.dense)
-            step = spared_step(self._model, inputs, not_finite(error))
+            step = step_without_outliers(self._model, inputs, not_finite(error))
         if self._compensation is None:
             return step
         return self._compensation.applied_to(step, ready.prepared, pulled)
 
-    def _send(self, flight: _Flight, step: Step) -> None:
+    def _send(self, flight: _Flight, step: TrainingStep) -> None:
         # A shard accepts any span as a partition's first, so it would not notice if the first push were lost
         # and the second arrived. After the first push, it rejects gaps.
         firsts = [self._first.setdefault(span.partition, flight.number) for span in step.spans]
@@ -194,7 +194,7 @@ class PipelinedLearner:
                 self._uncollected.append((flight, step, push))
                 self._changed.notify_all()
 
-    def _ask_ahead(self) -> None:
+    def _request_ahead(self) -> None:
         """Start the pulls that the staleness bound now allows."""
         with self._calling:
             while (flight := self._due()) is not None:
@@ -215,7 +215,7 @@ class PipelinedLearner:
                 return None
             return flight
 
-    def _settle(self, flight: _Flight, step: Step, receipt: PushReceipt) -> None:
+    def _settle(self, flight: _Flight, step: TrainingStep, receipt: PushReceipt) -> None:
         with self._changed:
             if self._closed or self._failure is not None:
                 return
@@ -236,7 +236,7 @@ class PipelinedLearner:
             # The error is stored, and raised in the training thread.
             with suppress(BaseException), self._noting_failure():
                 self._settle(flight, step, push.result())
-                self._ask_ahead()
+                self._request_ahead()
             self._uncollected.popleft()
 
     def _wait_for_push(self) -> bool:

@@ -14,7 +14,7 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from trilith.ingest.stream.events import Rejected
+    from trilith.ingest.stream.events import RejectedRecord
     from trilith.ps.stream import Spans
 
 _log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class Quarantine:
         self._counted_upto = dict(state.counted_upto)
         self._dropped_upto = dict(state.dropped_upto)
 
-    def add(self, rejected: Iterable[Rejected]) -> int:
+    def add(self, rejected: Iterable[RejectedRecord]) -> int:
         """Count and write one batch's rejected records, and return how many were new."""
         ordered = sorted(rejected, key=lambda r: (r.partition, r.offset))
         new = [r for r in ordered if self._count(r.partition, r.offset, r.reason)]

@@ -47,7 +47,7 @@ NO_STATE = BatchState()
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
+class BatchResult:
     """The result of training on a batch.
 
     probabilities: The predictions before training, float32[size]. None if already applied, or dropped.
@@ -61,9 +61,9 @@ class Learned:
     spoilers: I64 | None = None
     gradients: Mapping[str, F32] | None = None
 
-    def of_first(self, count: int) -> Learned:
+    def of_first(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
-        return Learned(
+        return BatchResult(
             None if self.probabilities is None else self.probabilities[:count],
             self.dropped,
             None if self.spoilers is None else self.spoilers[self.spoilers < count],
@@ -72,13 +72,13 @@ class Learned:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class TrainingStep:
     """One batch's predictions and the updates to push for it.
 
     probabilities: The predictions, float32[size].
     dropped: Why the batch is not trained on. Only its position is pushed then.
 
-    For `spoilers`, see Learned. For the other fields, see ps.messages.Push.
+    For `spoilers`, see BatchResult. For the other fields, see ps.messages.Push.
     """
 
     spans: Spans
@@ -92,7 +92,7 @@ class Step:
     origin: Origin | None = None
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
 
-    def without_gradients(self, reason: str) -> Step:
+    def without_gradients(self, reason: str) -> TrainingStep:
         """Return a step that only advances the shards' positions past the batch."""
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
@@ -110,17 +110,17 @@ class Step:
         for name, grad in self.dense.items():
             check_gradient(f"dense variable {name!r}", grad)
 
-    def learned(self, *, applied: bool) -> Learned:
+    def learned(self, *, applied: bool) -> BatchResult:
         """Return the batch's result. `applied` is False if all shards had already applied the step.
 
         A dropped batch that was already applied does not count as dropped.
         """
         if self.dropped is not None:
-            return Learned(None, self.dropped if applied else None)
+            return BatchResult(None, self.dropped if applied else None)
         # An empty batch has the same result either way.
         if not applied and self.probabilities.size:
-            return Learned(None)
-        return Learned(self.probabilities, spoilers=self.spoilers, gradients=self.dense)
+            return BatchResult(None)
+        return BatchResult(self.probabilities, spoilers=self.spoilers, gradients=self.dense)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +139,7 @@ class Compensation:
         size = max(prepared.batch.size, prepared.records.end - prepared.records.begin)
         return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
 
-    def applied_to(self, step: Step, prepared: Prepared, pulled: Pulled) -> Step:
+    def applied_to(self, step: TrainingStep, prepared: Prepared, pulled: Pulled) -> TrainingStep:
         """Return the step with its origin and the projections of its rows."""
         rows = {table: projected(one, pulled.rows[table]) for table, one in step.rows.items()}
         return replace(step, rows=rows, origin=self.origin(prepared, pulled))
@@ -152,9 +152,9 @@ def projected(gradients: RowGradients, rows: F32) -> RowGradients:
     )
 
 
-def empty_step(batch: Batch) -> Step:
+def empty_step(batch: Batch) -> TrainingStep:
     """Return a step without examples, which only advances positions."""
-    return Step(
+    return TrainingStep(
         spans_of(batch),
         int(batch.event_ts_us.max(initial=0)),
         batch.ingest_us,
@@ -168,7 +168,7 @@ def step_of(
     lookups: Mapping[str, Lookup],
     rows: Mapping[str, F32],
     dense: Mapping[str, F32],
-) -> Step:
+) -> TrainingStep:
     """Predict a non-empty batch and compute its gradients.
 
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
@@ -177,7 +177,7 @@ def step_of(
     inputs = Inputs(batch, lookups, rows, dense)
     logits = model.forward(inputs)
     if not np.isfinite(logits).all():
-        return spared_step(model, inputs, "the model's output is not finite")
+        return step_without_outliers(model, inputs, "the model's output is not finite")
     loss = loss_of(model)
     predictions = loss.predictions(logits)
     gradients = model.backward(errors_of(batch, loss, logits, predictions))
@@ -187,7 +187,7 @@ def step_of(
     return _step(inputs, predictions, gradients)
 
 
-def spared_step(model: Model, inputs: Inputs, reason: str) -> Step:
+def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> TrainingStep:
     """Compute a step without the records that make the gradients unusable, such as huge numbers.
 
     Excludes as few records as possible, largest dense inputs first, until all gradients are finite and within
@@ -211,7 +211,7 @@ def spared_step(model: Model, inputs: Inputs, reason: str) -> Step:
     return step
 
 
-def _step_without(model: Model, inputs: Inputs, left_out: I64) -> Step | None:
+def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
     """Compute a step without some rows. Return None if its gradients are still unusable."""
     dense = inputs.batch.dense.copy()
     dense[left_out] = 0.0
@@ -230,7 +230,7 @@ def _step_without(model: Model, inputs: Inputs, left_out: I64) -> Step | None:
     return step
 
 
-def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> Step:
+def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> TrainingStep:
     return replace(
         empty_step(inputs.batch),
         probabilities=probabilities,

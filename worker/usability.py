@@ -12,7 +12,7 @@ from trilith.ingest.errors import UnusableDataError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ingest.stream.events import Rejected
+    from trilith.ingest.stream.events import RejectedRecord
 
 # The window checked. A few thousand bad records do not stop a run, but a wrong setting soon does.
 WINDOW_RECORDS = 50_000
@@ -112,7 +112,9 @@ class Usability:
         self._records = 0
         self._unusable = 0
 
-    def note(self, records: int, rejected: Sequence[Rejected], dropped: str | None = None) -> None:
+    def record(
+        self, records: int, rejected: Sequence[RejectedRecord], dropped: str | None = None
+    ) -> None:
         """Record a batch and its rejected records. `dropped` is why the rest were unusable, if they were."""
         if self._max_share is None or not records:
             return

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 # Longer than any kernel takes to compile, even on a busy machine. After this, a waiter compiles it too.
-_PATIENCE_S = 120.0
-_LOOK_S = 0.02
+_TIMEOUT_S = 120.0
+_POLL_S = 0.02
 
 
-def compile_in_turn(dispatcher: Any) -> None:
+def compile_under_lock(dispatcher: Any) -> None:
     """Make a disk-caching numba dispatcher compile under a cross-process lock.
 
     Otherwise each process of a starting job would spend a minute compiling the same kernels. This cannot
@@ -69,12 +69,12 @@ def _turn(index: Path) -> Iterator[None]:
 
 
 def _wait_for(fd: int) -> None:
-    deadline_s = time.monotonic() + _PATIENCE_S
+    deadline_s = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < deadline_s:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         except OSError:  # a file system without locks
             return
         else:

@@ -20,8 +20,13 @@ from typing import Any, TypeVar, cast
 import numba
 
 from trilith.base import PACKAGE_ROOT
-from trilith.base.jit.compile_lock import compile_in_turn
-from trilith.base.jit.kernel_folder import Filling, KernelFolder, folder_in_use, is_named
+from trilith.base.jit.compile_lock import compile_under_lock
+from trilith.base.jit.kernel_folder import (
+    KernelFolder,
+    WritableKernelFolder,
+    folder_in_use,
+    is_named,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +88,7 @@ def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
     dispatcher._cache._guard_against_spurious_io_errors = _without_cache  # noqa: SLF001
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)  # noqa: SLF001
     _tie_cache_to_folders(dispatcher, fn)
-    compile_in_turn(dispatcher)
+    compile_under_lock(dispatcher)
 
 
 def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
@@ -100,11 +105,11 @@ def _without_cache() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        _tell_of_failing_cache(str(error))
+        _report_of_failing_cache(str(error))
 
 
 @cache
-def _tell_of_failing_cache(why: str) -> None:
+def _report_of_failing_cache(why: str) -> None:
     logger.warning("cannot cache compiled kernels: %s", why)
 
 
@@ -138,7 +143,7 @@ def _own_temporary_folder() -> Path:
 
 
 @cache
-def _tell_of_other_numba(why: str) -> None:
+def _report_of_other_numba(why: str) -> None:
     logger.warning(
         "numba %s has internals that this Trilith version does not support (%s). Compiled kernels "
         "cannot be cached, so every start spends about a minute compiling. Install a supported numba "
@@ -186,14 +191,14 @@ class _FolderFirst:
             dispatcher._cache = copy(self._usual)  # noqa: SLF001  what fails halfway spoils the copy
             _enable_cache(dispatcher, self._fn)
             self._usual = dispatcher._cache  # noqa: SLF001
-            if isinstance(folder, Filling):
+            if isinstance(folder, WritableKernelFolder):
                 self._offer_to(folder, self._usual._cache_file)  # noqa: SLF001
         except AttributeError as error:
-            _tell_of_other_numba(str(error))
+            _report_of_other_numba(str(error))
         finally:
             dispatcher._cache = self  # noqa: SLF001
 
-    def _offer_to(self, folder: Filling, cache_file: Any) -> None:
+    def _offer_to(self, folder: WritableKernelFolder, cache_file: Any) -> None:
         """Copy code to `folder` as it enters or leaves the cache, since numba cannot export loaded code."""
         load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
 
@@ -230,7 +235,7 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
             _enable_cache(dispatcher, fn)
     except AttributeError as error:
         # Run uncached, because numba's unmodified cache misses changes to inlined functions.
-        _tell_of_other_numba(str(error))
+        _report_of_other_numba(str(error))
         dispatcher = compiled(fn)
     if is_ours:
         KERNELS[name] = dispatcher
@@ -265,7 +270,7 @@ def inlined(fn: _Fn) -> _Fn:
     return cast("_Fn", dispatcher)
 
 
-def seldom(fn: _Fn) -> _Fn:
+def out_of_line(fn: _Fn) -> _Fn:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
     dispatcher = _njit()(fn)
     return cast("_Fn", dispatcher)

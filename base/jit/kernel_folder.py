@@ -44,7 +44,7 @@ class KernelFolder:
         self.path = path
         self.target = target
         self._contents = {"made_with": _made_with(), "target": asdict(target)}
-        self._has_told = False
+        self._has_reported = False
 
     def read(self, kernel: str, types: str) -> bytes | None:
         """Return a kernel's code for these argument types. If it is unusable, call missed() and return None."""
@@ -66,8 +66,8 @@ class KernelFolder:
     def missed(self, kernel: str, types: str, why: str) -> None:
         """Log that a kernel could not be loaded from this folder. Only the first miss is a warning."""
         logger.debug("kernel %s(%s) %s", kernel, types, why)
-        if not self._has_told:
-            self._has_told = True
+        if not self._has_reported:
+            self._has_reported = True
             logger.warning(
                 "%s=%s: kernel %s %s. Missing kernels are compiled at run time, which can take a "
                 "minute. Add them with `trilith warm-up JOB.yaml --out %s`",
@@ -80,7 +80,7 @@ class KernelFolder:
         return self.path / f"{kernel}-{key.hex()}{_SUFFIX}"
 
 
-class Filling(KernelFolder):
+class WritableKernelFolder(KernelFolder):
     """A kernel folder that collects the missing kernels as this process compiles them."""
 
     def __init__(self, path: Path, target: Target) -> None:
@@ -158,10 +158,10 @@ def open_folder(path: Path) -> KernelFolder:
     return KernelFolder(path, target)
 
 
-_filling: list[Filling] = []
+_filling: list[WritableKernelFolder] = []
 
 
-def fill(folder: Filling) -> None:
+def fill(folder: WritableKernelFolder) -> None:
     """Load kernels from `folder`, and add missing ones to it. Call this before importing any kernel."""
     _filling[:] = [folder]
 

@@ -27,12 +27,14 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
     fn = KERNELS[name].py_func
     hints = get_type_hints(fn, localns=vars(arrays))
     return [
-        tuple(_typeof(_made_up(one, hints[one], call)) for one in inspect.signature(fn).parameters)
+        tuple(
+            _typeof(_synthetic(one, hints[one], call)) for one in inspect.signature(fn).parameters
+        )
         for call in CALLS.get(KERNELS[name], [{}])
     ]
 
 
-def _made_up(name: str, hint: Any, call: dict[str, str]) -> object:
+def _synthetic(name: str, hint: Any, call: dict[str, str]) -> object:
     """A value for a parameter."""
     if hint == arrays.Int:
         return 0
@@ -40,7 +42,7 @@ def _made_up(name: str, hint: Any, call: dict[str, str]) -> object:
         if not issubclass(hint, tuple):
             return hint()
         fields = get_type_hints(hint, localns=vars(arrays))
-        return hint(*(_made_up(*field, {}) for field in fields.items()))
+        return hint(*(_synthetic(*field, {}) for field in fields.items()))
     # An array: ndarray[shape, dtype[kind]], or NDArray[kind] where that is an alias of its own.
     kind = get_args(hint)[-1]
     is_in = {key for key, names in call.items() if name in names.split()}

@@ -55,7 +55,7 @@ def is_host_port(text: str) -> bool:
     return found is not None and int(found[2]) <= 65_535
 
 
-def why_unreached(details: str) -> str | None:
+def explain_connection_failure(details: str) -> str | None:
     """Explain a connection failure from gRPC's error details. Return None for any other error."""
     if found := _UNKNOWN_HOST.match(details):
         return f"cannot resolve the host name {found['host']}"
@@ -71,7 +71,7 @@ def host_of(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
-def joined(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Format host:port, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 

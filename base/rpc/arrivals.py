@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
     from trilith.base.rpc.backlog import Backlog
     from trilith.base.rpc.brief_calls import BriefCalls
-    from trilith.base.rpc.call_threads import CallThreads, Job
+    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
     from trilith.base.rpc.slow_clients import UnfinishedCalls
-    from trilith.base.rpc.stream_window import StreamWindows
+    from trilith.base.rpc.stream_window import StreamLimits
 
 logger = logging.getLogger(__name__)
 
@@ -38,20 +38,20 @@ _MOST_WAITING = 64
 _QUEUE, _QUEUE_S = 4, 1.0
 
 
-def _refuse(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
+def _reject(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
     context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, _BEHIND)
     raise AssertionError("context.abort() did not raise")
 
 
 # The handler that an interceptor returns to reject a call when the server is overloaded.
-REFUSAL: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(_refuse)
+REJECTION: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(_reject)
 
 
-def refusal_aside() -> grpc.RpcMethodHandler[Any, Any]:
+def rejection_aside() -> grpc.RpcMethodHandler[Any, Any]:
     """Return a rejecting handler for servers without Arrivals. It has its own thread to skip the queue."""
-    refuse: Any = partial(_refuse)
-    refuse.experimental_thread_pool = ThreadPoolExecutor(1, "refusals")
-    return grpc.stream_unary_rpc_method_handler(refuse)
+    reject: Any = partial(_reject)
+    reject.experimental_thread_pool = ThreadPoolExecutor(1, "refusals")
+    return grpc.stream_unary_rpc_method_handler(reject)
 
 
 class Arrived(NamedTuple):
@@ -69,9 +69,9 @@ class Arrivals:
         threads: CallThreads,
         unfinished: UnfinishedCalls,
         max_bytes: int,
-        refused: Callable[[str, grpc.StatusCode], None],
+        rejected: Callable[[str, grpc.StatusCode], None],
         backlog: Backlog,
-        windows: StreamWindows,
+        windows: StreamLimits,
         brief: BriefCalls,
         *,
         bounds_wait: bool,
@@ -79,7 +79,7 @@ class Arrivals:
         """Limit the total size of in-flight requests to max_bytes. See Intake for the other arguments."""
         self._threads = threads
         self._unfinished = unfinished
-        self._refused = refused
+        self._rejected = rejected
         self._backlog = backlog
         self._windows = windows
         self._brief = brief
@@ -89,12 +89,12 @@ class Arrivals:
         self._queue_until_s = 0.0  # used only by gRPC's own thread
         self._was_late = False
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Job | None:
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall | None:
         """Schedule a call, after its request arrives if the handler wants that. Return None if rejected."""
         call = NewCall(fn, args)
         method = getattr(call.behavior, REQUEST_FIRST, None)
-        if call.behavior is REFUSAL.stream_unary or self._is_too_late(method, call):
-            call.refuse(_BEHIND.encode())
+        if call.behavior is REJECTION.stream_unary or self._is_too_late(method, call):
+            call.reject(_BEHIND.encode())
             if self._windows.may_narrow:
                 self._windows.narrow(call.place, call.peer)
             return None
@@ -104,7 +104,7 @@ class Arrivals:
 
         def arrived(body: bytes | None, *, is_cancelled: bool) -> None:
             if not self._unfinished.remove(call):
-                self._refused(method, grpc.StatusCode.CANCELLED)
+                self._rejected(method, grpc.StatusCode.CANCELLED)
             if is_cancelled:
                 self._was_late = True
                 self._threads.detach(job)
@@ -124,7 +124,7 @@ class Arrivals:
         if call.left_s > self._backlog.wait_s / 2:
             return False
         self._was_late = True
-        self._refused(method, grpc.StatusCode.RESOURCE_EXHAUSTED)
+        self._rejected(method, grpc.StatusCode.RESOURCE_EXHAUSTED)
         return True
 
     def _has_queue(self) -> bool:
@@ -148,7 +148,7 @@ class Arrivals:
             return next(requests, None)
         finally:
             if not self._unfinished.remove(context):
-                self._refused(method, grpc.StatusCode.CANCELLED)
+                self._rejected(method, grpc.StatusCode.CANCELLED)
 
     def admit(self, body: bytes | None, *, was_slow: bool = False) -> Arrived:
         """Reserve memory for a request. `was_slow` means that gRPC's call limit no longer counts it."""

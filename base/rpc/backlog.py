@@ -36,11 +36,11 @@ class Backlog:
         self._waiting = waiting
         self._lock = threading.Lock()
         self._each_s = 0.0
-        self._answered_s: float | None = None
+        self._responded_s: float | None = None
         self._period_ends_s = -math.inf
         self._shortest_s = self._shortest_before_s = math.inf
 
-    def asked(self, left_s: float) -> None:
+    def requested(self, left_s: float) -> None:
         """Record the time left until a call's deadline, which is inf if it has none."""
         now_s = self._clock.monotonic_s()
         if left_s >= self._shortest_s and now_s < self._period_ends_s:
@@ -53,7 +53,7 @@ class Backlog:
                 self._period_ends_s = now_s + _PERIOD_S
             self._shortest_s = min(self._shortest_s, left_s)
 
-    def answered(self) -> None:
+    def responded(self) -> None:
         """Record a completed response. Do not call this for a call that its client abandoned.
 
         A response after an empty queue counts as taking no time. Otherwise a server that once seemed slow
@@ -61,11 +61,11 @@ class Backlog:
         """
         now_s = self._clock.monotonic_s()
         with self._lock:
-            took_s = 0.0 if self._answered_s is None else now_s - self._answered_s
+            took_s = 0.0 if self._responded_s is None else now_s - self._responded_s
             longest_s = max(_STILL_S, _STILL * self._each_s)
             self._each_s += (min(took_s, longest_s) - self._each_s) * _NEWEST
             # The next interval measures the service time only if a call is already waiting.
-            self._answered_s = now_s if self._waiting() else None
+            self._responded_s = now_s if self._waiting() else None
 
     @property
     def wait_s(self) -> float:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.call_threads import CallThreads, Job
+    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
 
 # A call is brief if its request fits MOST_BYTES and the last PROVEN calls each took under BRIEF_S.
 MOST_BYTES = 64 << 10
@@ -33,14 +33,14 @@ class BriefCalls:
         self._threads = threads
         self._clock = clock
         self._never_waits = never_waits
-        self._waiting: deque[Job] = deque()
+        self._waiting: deque[ScheduledCall] = deque()
         self._brief_in_a_row = 0
 
     def __len__(self) -> int:
         """Return the number of calls queued for the accepting thread. Other threads may call this."""
         return len(self._waiting)
 
-    def begin(self, job: Job, method: str, size_bytes: int) -> None:
+    def begin(self, job: ScheduledCall, method: str, size_bytes: int) -> None:
         """Schedule a call whose request has arrived."""
         if job.work is not None and size_bytes <= MOST_BYTES and self._never_waits(method):
             job.work = partial(self._timed, job.work)
@@ -50,7 +50,7 @@ class BriefCalls:
         self._hand_over()
         self._threads.begin(job)
 
-    def answer_one(self) -> None:
+    def respond_one(self) -> None:
         """Run the oldest queued call, or hand the queue to the worker threads if they are already active."""
         if self._brief_in_a_row < PROVEN or not self._threads.are_idle:
             self._hand_over()

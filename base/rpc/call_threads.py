@@ -32,7 +32,7 @@ def aside(handler: _Handler) -> _Handler:
     return handler
 
 
-class Job:
+class ScheduledCall:
     """A scheduled call, which also serves as the future by which gRPC tracks it.
 
     is_counted: Whether gRPC's call limit still counts it. is_busy: Whether it occupies an active thread.
@@ -46,9 +46,9 @@ class Job:
         self.is_counted = True
         self.is_busy = False
         self._lock = lock
-        self._when_done: Callable[[Job], object] | None = None
+        self._when_done: Callable[[ScheduledCall], object] | None = None
 
-    def add_done_callback(self, when_done: Callable[[Job], object]) -> None:
+    def add_done_callback(self, when_done: Callable[[ScheduledCall], object]) -> None:
         """Set the single completion callback. A real Future would add 10 % to a small call."""
         with self._lock:
             if self.is_counted:
@@ -77,7 +77,7 @@ class _Worker:
     __slots__ = ("job", "wake")
 
     def __init__(self) -> None:
-        self.job: Job | None = None
+        self.job: ScheduledCall | None = None
         self.wake = threading.Lock()
         self.wake.acquire()
 
@@ -97,24 +97,24 @@ class CallThreads:
         self._most = most
         self._name = name
         self._lock = threading.Lock()
-        self._queue: deque[Job] = deque()
+        self._queue: deque[ScheduledCall] = deque()
         self._idle: list[_Worker] = []
         self._busy = 0
         self._detached = 0
         self._current = threading.local()
         self.pressed = threading.Event()
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Job:
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall:
         """Run a call as soon as a thread is available."""
         job = self.new_job(partial(fn, *args, **kwargs))
         self.begin(job)
         return job
 
-    def new_job(self, work: Callable[[], Any] | None = None) -> Job:
+    def new_job(self, work: Callable[[], Any] | None = None) -> ScheduledCall:
         """Create an unscheduled call, to be passed to begin() once its work is set."""
-        return Job(self._lock, work)
+        return ScheduledCall(self._lock, work)
 
-    def begin(self, job: Job) -> None:
+    def begin(self, job: ScheduledCall) -> None:
         """Run a prepared call as soon as a thread is available."""
         with self._lock:
             self._queue.append(job)
@@ -131,12 +131,12 @@ class CallThreads:
         return not self._busy and not self._queue
 
     @property
-    def current(self) -> Job:
+    def current(self) -> ScheduledCall:
         """The call that runs in this thread."""
-        job: Job = self._current.job
+        job: ScheduledCall = self._current.job
         return job
 
-    def detach(self, job: Job) -> None:
+    def detach(self, job: ScheduledCall) -> None:
         """Stop counting a call that awaits its client. Idempotent, and valid before the call has a thread."""
         with self._lock:
             if not job.is_counted:
@@ -177,22 +177,22 @@ class CallThreads:
         else:
             self.pressed.clear()
 
-    def _take_next(self) -> Job:
+    def _take_next(self) -> ScheduledCall:
         """Dequeue the oldest call and count it as active. The caller holds the lock."""
         job = self._queue.popleft()
         job.is_busy = True
         self._busy += 1
         return job
 
-    def _run(self, first: Job) -> None:
+    def _run(self, first: ScheduledCall) -> None:
         worker = _Worker()
-        job: Job | None = first
+        job: ScheduledCall | None = first
         while job is not None:
             self._current.job = job
             job.run()
             job = self._next(job, worker)
 
-    def _next(self, job: Job, worker: _Worker) -> Job | None:
+    def _next(self, job: ScheduledCall, worker: _Worker) -> ScheduledCall | None:
         """Finish a call and wait for the next one. Return None if the thread should exit."""
         following = None
         with self._lock:

@@ -4,7 +4,7 @@ By default, gRPC gives each call a thread that then waits for the request. That 
 call, up to 10 % of its time, and ties up a thread for each slow client. Rejections need a thread too. The
 public API offers no alternative, so servers receive requests themselves and run their own event loop.
 
-Any grpcio release may break this, so the first server in a process makes a few test calls (are_as_known). If
+Any grpcio release may break this, so the first server in a process makes a few test calls (private_api_works). If
 they fail, servers log a warning and fall back to the public API.
 """
 
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import grpc
 
-from trilith.base.rpc.call_threads import CallThreads, Job
+from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The timeout of a self-test call. It needs a millisecond, but a busy machine must not fail the test.
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 # How often the idle loop checks for shutdown, and how many events it handles in a row while work waits.
 _POLL_S, _MOST_EVENTS = 1.0, 64
 _SERVICE = "trilith.Trial"
@@ -80,7 +80,7 @@ class NewCall:
         """End the call with CANCELLED. Any thread may call this at any time."""
         self._event.call.cancel()
 
-    def refuse(self, why: bytes) -> None:
+    def reject(self, why: bytes) -> None:
         """End the call with RESOURCE_EXHAUSTED, without the cost of switching threads.
 
         Call this only inside submit(), where gRPC holds the call's lock.
@@ -116,19 +116,19 @@ class NewCall:
         return partial(self._run, work, event, state, behavior, lambda: request, *rest)
 
 
-class Between(Protocol):
+class IdleWork(Protocol):
     """A queue of work that the accepting thread does between events."""
 
     def __len__(self) -> int:
         """Return the number of queued items."""
         ...
 
-    def answer_one(self) -> None:
+    def respond_one(self) -> None:
         """Do one item of work. This must not raise."""
         ...
 
 
-def start(server: grpc.Server, between: Between) -> None:
+def start(server: grpc.Server, between: IdleWork) -> None:
     """Start a server like server.start(), with an event loop that runs `between` while it is idle."""
     state = cast("Any", server)._state  # noqa: SLF001
     with state.lock:
@@ -145,7 +145,7 @@ def start(server: grpc.Server, between: Between) -> None:
 
 def _serve(
     state: Any,
-    between: Between,
+    between: IdleWork,
     no_event: int,
     process: Callable[[Any, Any], bool],
     shut_down: Callable[[Any], None],
@@ -163,12 +163,12 @@ def _serve(
         del event  # it references its call, which would delay shutdown
         events = events + 1 if between else 0
         if between and (is_idle or events > _MOST_EVENTS):
-            between.answer_one()
+            between.respond_one()
             events = 0
 
 
 @cache
-def are_as_known() -> bool:
+def private_api_works() -> bool:
     """Return whether NewCall and start() work with the installed grpcio. A quick self-test runs once."""
     why = _fault()
     if why is None:
@@ -192,7 +192,7 @@ def _fault() -> str | None:
     try:
         server = grpc.server(pool, options=[("grpc.so_reuseport", 0)])
         server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler(_SERVICE, {"Echo": _ECHO, "Refuse": _REFUSE}),)
+            (grpc.method_handlers_generic_handler(_SERVICE, {"Echo": _ECHO, "Refuse": _REJECT}),)
         )
         port = server.add_insecure_port("127.0.0.1:0")
         start(server, pool)
@@ -202,7 +202,7 @@ def _fault() -> str | None:
             # Stop in another thread, because stop() needs a lock that gRPC's thread may never release.
             threading.Thread(target=server.stop, args=(0,), daemon=True).start()
             raise
-        return None if server.stop(0).wait(_PATIENCE_S) else "a test call did not finish"
+        return None if server.stop(0).wait(_TIMEOUT_S) else "a test call did not finish"
     except Empty:
         return "a test call got no response"
     except Exception as error:  # noqa: BLE001  # it may be any, and the log says which
@@ -214,7 +214,7 @@ def _fault() -> str | None:
 _ECHO: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
     lambda request, _context: request
 )
-_REFUSE: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
+_REJECT: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
     lambda _request, _context: b"not refused"
 )
 _ENDS = {
@@ -229,12 +229,12 @@ class _Trial:
     def __init__(self, threads: CallThreads) -> None:
         self._threads = threads
         self._found = SimpleQueue[object]()
-        self._arrived: list[Job] = []
+        self._arrived: list[ScheduledCall] = []
 
     def __len__(self) -> int:
         return len(self._arrived)
 
-    def answer_one(self) -> None:
+    def respond_one(self) -> None:
         self._threads.begin(self._arrived.pop())
 
     def submit(self, run: Callable[..., Any], /, *args: Any) -> object:
@@ -247,8 +247,8 @@ class _Trial:
 
         try:
             call = NewCall(run, args)
-            if call.behavior is _REFUSE.stream_unary and call.left_s > 0 and call.peer:
-                call.refuse(_ENDS["Refuse"][1])
+            if call.behavior is _REJECT.stream_unary and call.left_s > 0 and call.peer:
+                call.reject(_ENDS["Refuse"][1])
                 return None
             call.receive(arrived, self._found.put)
         except Exception as error:  # noqa: BLE001  # it would end gRPC's thread
@@ -264,10 +264,10 @@ class _Trial:
                 call: Any = channel.unary_unary(f"/{_SERVICE}/{method}")
                 future = call.future(_ENDS["Echo"][1])
                 future.add_done_callback(self._found.put)
-                found = self._found.get(timeout=_PATIENCE_S)
+                found = self._found.get(timeout=_TIMEOUT_S)
                 if isinstance(found, Exception) and found is not future:
                     raise found
-                is_answered = future.code() is grpc.StatusCode.OK
-                end = future.code(), future.result() if is_answered else future.details().encode()
+                is_responded = future.code() is grpc.StatusCode.OK
+                end = future.code(), future.result() if is_responded else future.details().encode()
                 if end != _ENDS[method]:
                     raise ValueError(f"{method} ended with {end}")

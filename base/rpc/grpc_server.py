@@ -13,14 +13,14 @@ from grpc_reflection.v1alpha import reflection
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.call_threads import CallThreads
 from trilith.base.rpc.health import Health
 from trilith.base.rpc.intake import Intake
 from trilith.base.rpc.listening import (
     BAD_CERTIFICATE,
     PortUnavailableError,
-    most_connections,
+    max_connections,
     take_over,
     why_unavailable,
 )
@@ -32,12 +32,12 @@ from trilith.base.rpc.tracing import server_tracing
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.base.rpc.intake import Refused
+    from trilith.base.rpc.intake import Rejected
     from trilith.base.rpc.tls import Tls
     from trilith.base.rpc.tokens import TokenSource
 
 # How often to check for stalled requests while no call is waiting for a thread.
-_LOOK_S = 0.5
+_POLL_S = 0.5
 # Extra threads for incomplete requests and streams. Each takes about 45 kB while it exists.
 _MORE_THREADS = 1_024
 # The streams allowed per connection in addition to max_calls.
@@ -85,12 +85,12 @@ class GrpcServer:
         settings: GrpcSettings,
         register: Callable[[grpc.Server], object],
         *,
-        refused: Refused | None = None,
+        rejected: Rejected | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
         """Create a server for the fully qualified `service`, whose servicer `register` adds.
 
-        See Intake for `refused` and `never_waits`. Raises SpecError for unusable token files.
+        See Intake for `rejected` and `never_waits`. Raises SpecError for unusable token files.
         """
         self._settings = settings
         clock = SystemClock()
@@ -109,7 +109,7 @@ class GrpcServer:
             max_bytes=_LARGEST_AT_ONCE * settings.max_message_bytes,
             bounds_wait=settings.bounds_wait,
             tokens=self.tokens,
-            refused=refused,
+            rejected=rejected,
             never_waits=never_waits,
         )
         self._stopping = threading.Event()
@@ -117,7 +117,7 @@ class GrpcServer:
             self._intake.pool,
             options=[
                 ("grpc.max_receive_message_length", settings.max_message_bytes),
-                ("grpc.max_allowed_incoming_connections", most_connections()),
+                ("grpc.max_allowed_incoming_connections", max_connections()),
                 # Otherwise a second server on the same port would silently receive some of the calls.
                 ("grpc.so_reuseport", int(settings.shares_port)),
                 # Clients send keepalive pings every few seconds.
@@ -148,12 +148,12 @@ class GrpcServer:
         host = self._settings.host
         if host in ("0.0.0.0", "::"):  # noqa: S104  # compared, not bound
             host = socket.gethostname()
-        return joined(host, self._port or self._settings.port)
+        return join_host_port(host, self._port or self._settings.port)
 
     def start(self) -> None:
         """Start listening. Raises PortUnavailableError if the port or the certificate is unusable."""
         settings = self._settings
-        address = joined(settings.host, settings.port)
+        address = join_host_port(settings.host, settings.port)
         take_over(settings.host, settings.port)
         try:
             if settings.tls is None:
@@ -192,6 +192,6 @@ class GrpcServer:
     def _look_after(self) -> None:
         """Periodically keep calls that await slow clients from blocking other calls."""
         while not self._stopping.is_set():
-            self._threads.pressed.wait(_LOOK_S)
+            self._threads.pressed.wait(_POLL_S)
             if not self._stopping.wait(MOMENT_S):
                 self._intake.look()

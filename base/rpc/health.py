@@ -32,15 +32,15 @@ class _Watch:
         self.service = service
         self._send = send
         self._sending = threading.Lock()
-        self._told: int | None = None
+        self._reported: int | None = None
         self._has_ended = False
 
     def tell(self, status_of: Callable[[str], int]) -> None:
         """Wait for earlier sends, then send the current status if it has changed."""
         with self._sending:
             status = status_of(self.service)
-            if not self._has_ended and status != self._told:
-                self._told = status
+            if not self._has_ended and status != self._reported:
+                self._reported = status
                 self._send(health_pb2.HealthCheckResponse(status=status))
 
     def end(self) -> None:

@@ -15,7 +15,7 @@ from trilith.base.rpc import json_bodies
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from trilith.base.rpc.intake import Refused
+    from trilith.base.rpc.intake import Rejected
     from trilith.base.rpc.tokens import Tokens
 
 _Request = TypeVar("_Request")
@@ -76,14 +76,14 @@ class Failure(msgspec.Struct):
 class HttpCall(Protocol):
     """An HTTP request whose body has been received and converted to UTF-8.
 
-    parameters: Path and query parameters. token: Empty if there is none. is_of_page: Sent by a web page.
+    parameters: Path and query parameters. token: Empty if there is none. is_from_browser: Sent by a web page.
     is_forwarded: Passed on by a proxy, so it may come from another machine.
     """
 
     body: bytes
     parameters: Mapping[str, str]
     token: bytes
-    is_of_page: bool
+    is_from_browser: bool
     is_forwarded: bool
 
     def is_active(self) -> bool:
@@ -126,7 +126,7 @@ class HttpService:
     max_calls: int
     max_message_bytes: int
     tokens: Tokens | None = None
-    refused: Refused | None = None
+    rejected: Rejected | None = None
     close: Callable[[], None] = lambda: None
     idle_s: float = IDLE_S
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S, _LOOK_CLOSELY_S = 0.5, 0.005
+_POLL_S, _POLL_CLOSELY_S = 0.5, 0.005
 # The pause after accept() fails, for example because the process has run out of file descriptors.
 _PAUSE_S = 0.1
 # The maximum number of connections accepted per event loop iteration.
@@ -78,14 +78,16 @@ class Certificates:
 class _State(Enum):
     NEW = auto()
     ARRIVING = auto()
-    ANSWERING = auto()
+    SERVING = auto()
     IDLE = auto()
 
 
 class Connection(asyncio.Protocol):
     """A wrapper around a socket's protocol that tracks the request state. It is aborted at `due_s`."""
 
-    def __init__(self, owner: Connections, sock: socket.socket, inner: asyncio.Protocol) -> None:
+    def __init__(
+        self, owner: HttpConnections, sock: socket.socket, inner: asyncio.Protocol
+    ) -> None:
         self.inner = inner
         self.state = _State.NEW
         self.opened_s = owner.clock.monotonic_s()
@@ -101,9 +103,9 @@ class Connection(asyncio.Protocol):
 
     def arrived(self) -> None:
         """Record that the request has fully arrived."""
-        self.state, self.due_s = _State.ANSWERING, math.inf
+        self.state, self.due_s = _State.SERVING, math.inf
 
-    def answered(self) -> None:
+    def responded(self) -> None:
         self.state, self.due_s = _State.IDLE, self._owner.clock.monotonic_s() + self._owner.idle_s
         self._owner.renew(self)
 
@@ -132,7 +134,7 @@ class Connection(asyncio.Protocol):
         self.inner.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        if self.state is not _State.ANSWERING:
+        if self.state is not _State.SERVING:
             self.awaits_request()
         self.inner.data_received(data)
 
@@ -150,7 +152,7 @@ class Connection(asyncio.Protocol):
         self.inner.connection_lost(exc)
 
 
-class Connections:
+class HttpConnections:
     """The open connections of an HTTP server. Use this class only in the thread of a running event loop.
 
     At the connection limit, a new connection evicts the least recently used one.
@@ -200,12 +202,12 @@ class Connections:
             listener.close()
         until_s = self._loop.time() + grace_s
         while self._close_idle() and self._loop.time() < until_s:
-            await asyncio.sleep(_LOOK_CLOSELY_S)
+            await asyncio.sleep(_POLL_CLOSELY_S)
         left = list(self._open.values())
-        finished = all(one.state is not _State.ANSWERING for one in left)
+        finished = all(one.state is not _State.SERVING for one in left)
         for connection in left:
             connection.abort()
-        await asyncio.sleep(_LOOK_CLOSELY_S)  # let the loop close the sockets
+        await asyncio.sleep(_POLL_CLOSELY_S)  # let the loop close the sockets
         return finished
 
     def _close_idle(self) -> bool:
@@ -244,7 +246,7 @@ class Connections:
             task.add_done_callback(self._opening.discard)
 
     def _make_room(self) -> bool:
-        waiting = (one for one in self._open.values() if one.state is not _State.ANSWERING)
+        waiting = (one for one in self._open.values() if one.state is not _State.SERVING)
         oldest = next(waiting, None)
         if oldest is not None:
             oldest.abort()
@@ -263,4 +265,4 @@ class Connections:
         now_s = self.clock.monotonic_s()
         for connection in [one for one in self._open.values() if one.due_s <= now_s]:
             connection.abort()
-        self._loop.call_later(_LOOK_S, self._look)
+        self._loop.call_later(_POLL_S, self._look)

@@ -23,7 +23,7 @@ from aiohttp.web import RequestPayloadError
 from trilith.base.rpc.backlog import Backlog
 from trilith.base.rpc.http_calls import HttpError, decoding
 from trilith.base.rpc.json_bodies import as_utf8
-from trilith.base.rpc.metadata import said_token
+from trilith.base.rpc.metadata import bearer_token
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -51,7 +51,7 @@ class _Call:
 
     parameters: Mapping[str, str]
     token: bytes
-    is_of_page: bool
+    is_from_browser: bool
     is_forwarded: bool
     deadline_s: float | None
     clock: Clock
@@ -81,7 +81,7 @@ class HttpIntake:
         self._backlog = Backlog(clock, self._queue.qsize)
         self._threads = self._calls = self._bytes = 0
 
-    async def answer(
+    async def respond(
         self,
         endpoint: Endpoint,
         request: BaseRequest,
@@ -94,7 +94,7 @@ class HttpIntake:
         """
         headers = request.headers
         said = headers.get("Authorization", "").encode(errors="surrogateescape")
-        token = said_token((("authorization", said),))
+        token = bearer_token((("authorization", said),))
         self._check_token(endpoint, token)  # 1
         deadline_s = self._deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
         call = _Call(
@@ -127,10 +127,10 @@ class HttpIntake:
 
     def _check_token(self, endpoint: Endpoint, token: bytes) -> None:
         tokens = self._service.tokens
-        refusal = None if tokens is None else tokens.refusal(token)
-        if refusal is not None:
-            code = "UNAUTHENTICATED" if refusal.retry_after_s is None else "RESOURCE_EXHAUSTED"
-            self._refuse(endpoint, HttpError(code, refusal.why, refusal.retry_after_s))
+        rejection = None if tokens is None else tokens.rejection(token)
+        if rejection is not None:
+            code = "UNAUTHENTICATED" if rejection.retry_after_s is None else "RESOURCE_EXHAUSTED"
+            self._reject(endpoint, HttpError(code, rejection.why, rejection.retry_after_s))
 
     def _deadline_s(self, endpoint: Endpoint, said: str | None) -> float | None:
         if said is None:
@@ -140,7 +140,7 @@ class HttpIntake:
                 f"the {TIMEOUT_HEADER} header is {said!r}; send an integer number of milliseconds, up "
                 "to one day"
             )
-            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
+            self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
         return self._clock.monotonic_s() + int(said) / 1_000
 
     async def _read(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
@@ -149,7 +149,7 @@ class HttpIntake:
                 "compressed request bodies are not supported; send the body uncompressed",
                 HTTPStatus(415),
             )
-            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
+            self._reject(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
         self._check_size(endpoint, request.content_length or 0)
         parts: list[bytes] = []
         try:
@@ -167,10 +167,10 @@ class HttpIntake:
                         "this server has reached its memory limit for in-flight requests; try again in "
                         "a moment"
                     )
-                    self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+                    self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         except (OSError, HttpProcessingError, RequestPayloadError) as error:
             why = f"the request body was cut off after {call.size} bytes: {error}"
-            self._refuse(endpoint, HttpError("INVALID_ARGUMENT", why))
+            self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
         call.body = b"".join(parts)
         # Parsing the header takes longer than this check.
         call.charset = None if call.body.isascii() else request.charset
@@ -179,23 +179,23 @@ class HttpIntake:
         most = self._service.max_message_bytes
         if size > most:
             why = f"the request is larger than max ({size} vs. {most} bytes); split it"
-            self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=HTTPStatus(413)))
+            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=HTTPStatus(413)))
 
     async def _in_turn(self, endpoint: Endpoint, call: _Call) -> object:
         left_s = call.time_remaining()
-        self._backlog.asked(math.inf if left_s is None else left_s)
+        self._backlog.requested(math.inf if left_s is None else left_s)
         if self._calls >= self._service.max_calls or self._backlog.is_too_long:
             why = "this server is overloaded; try again in a moment, or try another server"
-            self._refuse(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
+            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         self._calls += 1
         try:
             if self._threads < min(self._calls, self._service.threads):
                 name = f"http-{self._service.name}"
                 threading.Thread(target=self._work, name=name, daemon=True).start()
                 self._threads += 1
-            answer = asyncio.get_running_loop().create_future()
-            self._queue.put((endpoint, call, answer))
-            return await answer
+            respond = asyncio.get_running_loop().create_future()
+            self._queue.put((endpoint, call, respond))
+            return await respond
         finally:
             self._calls -= 1
 
@@ -208,35 +208,35 @@ class HttpIntake:
         due = self._queue.get()
         if due is None:
             return False
-        endpoint, call, answer = due
+        endpoint, call, respond = due
         found: object
         try:
             if not call.is_active():
                 why = "the deadline passed while the request was queued; the request was not processed"
-                self._refuse(endpoint, HttpError("DEADLINE_EXCEEDED", why))
+                self._reject(endpoint, HttpError("DEADLINE_EXCEEDED", why))
             if call.body:
                 with decoding(call.body):
                     call.body = as_utf8(call.body, call.charset)
             found = endpoint.work(call)
-            self._backlog.answered()
+            self._backlog.responded()
         except Exception as error:  # noqa: BLE001  # raised to whoever awaits the answer
             found = error
         try:
-            answer.get_loop().call_soon_threadsafe(_settle, answer, found)
+            respond.get_loop().call_soon_threadsafe(_settle, respond, found)
         except RuntimeError:  # the grace period is over and the loop has closed
             return False
         return True
 
-    def _refuse(self, endpoint: Endpoint, error: HttpError) -> NoReturn:
-        if self._service.refused is not None:
-            self._service.refused(endpoint.method, grpc.StatusCode[error.code])
+    def _reject(self, endpoint: Endpoint, error: HttpError) -> NoReturn:
+        if self._service.rejected is not None:
+            self._service.rejected(endpoint.method, grpc.StatusCode[error.code])
         raise error
 
 
-def _settle(answer: asyncio.Future[object], found: object) -> None:
-    if answer.cancelled():
+def _settle(respond: asyncio.Future[object], found: object) -> None:
+    if respond.cancelled():
         return
     if isinstance(found, Exception):
-        answer.set_exception(found)
+        respond.set_exception(found)
     else:
-        answer.set_result(found)
+        respond.set_result(found)

@@ -16,11 +16,11 @@ import msgspec
 from aiohttp import web
 
 from trilith.base.errors import SpecError
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.http_calls import IDLE_S, Failure, Fault, HttpError
-from trilith.base.rpc.http_connections import Certificates, Connections
+from trilith.base.rpc.http_connections import Certificates, HttpConnections
 from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpIntake
-from trilith.base.rpc.listening import PortUnavailableError, listeners, most_connections
+from trilith.base.rpc.listening import PortUnavailableError, listeners, max_connections
 from trilith.base.rpc.metadata import shortened
 from trilith.base.rpc.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
 
@@ -70,7 +70,7 @@ class HttpServer:
             for endpoint in service.endpoints
         }
         self._idle_s = services[0].idle_s if services else IDLE_S
-        self._max_connections = most_connections()
+        self._max_connections = max_connections()
         self._is_ready = self._is_leaving = self._has_finished = False
         self._thread: threading.Thread | None = None
         self._grace_s: asyncio.Future[float] | None = None
@@ -80,7 +80,7 @@ class HttpServer:
         try:
             certificates = None if self._tls is None else Certificates(self._tls)
         except SpecError as error:
-            why = f"{joined(host, port)} cannot be listened on: {error}"
+            why = f"{join_host_port(host, port)} cannot be listened on: {error}"
             raise PortUnavailableError(why) from error
         sockets = listeners(host, port, backlog=_BACKLOG, shared=shares_port)
         self.port = sockets[0].getsockname()[1]
@@ -105,9 +105,9 @@ class HttpServer:
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
         self.withdraw()
-        told, self._grace_s = self._grace_s, None
-        if told is not None:
-            told.get_loop().call_soon_threadsafe(told.set_result, grace_s)
+        reported, self._grace_s = self._grace_s, None
+        if reported is not None:
+            reported.get_loop().call_soon_threadsafe(reported.set_result, grace_s)
 
     def stop(self, grace_s: float) -> bool:
         """Shut down gracefully, and return whether all requests finished within grace_s. Idempotent."""
@@ -131,7 +131,7 @@ class HttpServer:
             auto_decompress=False,
             keepalive_timeout=self._idle_s,
         )
-        self._connections = Connections(
+        self._connections = HttpConnections(
             sockets, server, certificates, self._clock, self._idle_s, self._max_connections
         )
         self._has_finished = await self._connections.close(await grace_s)
@@ -152,7 +152,7 @@ class HttpServer:
         try:
             if request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers:
                 return self._preflight(request)
-            return self._response(await self._answer(request, connection))
+            return self._response(await self._dispatch(request, connection))
         except HttpError as error:
             return self._failure(error, request)
         except Exception:
@@ -161,9 +161,9 @@ class HttpServer:
             why = f"internal server error; search the server's log for incident {incident}"
             return self._failure(HttpError("INTERNAL", why), request)
         finally:
-            connection.answered()
+            connection.responded()
 
-    async def _answer(self, request: web.BaseRequest, connection: Connection) -> object:
+    async def _dispatch(self, request: web.BaseRequest, connection: Connection) -> object:
         path = request.path
         if path in (ALIVE, READY):
             _check_verb(request, "GET")
@@ -181,7 +181,7 @@ class HttpServer:
                 why = f"{endpoint.path} has no parameter {name!r}; valid parameters: {known}"
                 raise HttpError("INVALID_ARGUMENT", why)
             parameters[name] = value
-        return await intake.answer(endpoint, request, parameters, connection.arrived)
+        return await intake.respond(endpoint, request, parameters, connection.arrived)
 
     def _preflight(self, request: web.BaseRequest) -> web.Response:
         """Respond to a browser's CORS preflight request."""
@@ -223,9 +223,9 @@ class HttpServer:
     def _document(self) -> object:
         return openapi_document(self._services)
 
-    def _response(self, answer: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+    def _response(self, respond: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
         response = web.Response(
-            body=msgspec.json.encode(answer) + b"\n",
+            body=msgspec.json.encode(respond) + b"\n",
             status=status,
             headers={"Content-Type": "application/json", "Server": "trilith"},
         )

@@ -27,14 +27,14 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 
-from trilith.base.rpc.arrivals import REFUSAL, REQUEST_FIRST, Arrivals, Arrived, refusal_aside
+from trilith.base.rpc.arrivals import REJECTION, REQUEST_FIRST, Arrivals, Arrived, rejection_aside
 from trilith.base.rpc.backlog import Backlog
 from trilith.base.rpc.brief_calls import BriefCalls
 from trilith.base.rpc.call_threads import ASIDE, PublicPool
-from trilith.base.rpc.grpc_private import are_as_known, start
-from trilith.base.rpc.metadata import retry_hint, said_token
-from trilith.base.rpc.slow_clients import UnfinishedCalls, UntakenAnswers
-from trilith.base.rpc.stream_window import NetworkThreads, StreamWindows
+from trilith.base.rpc.grpc_private import private_api_works, start
+from trilith.base.rpc.metadata import bearer_token, retry_hint
+from trilith.base.rpc.slow_clients import UnfinishedCalls, UnreadResponses
+from trilith.base.rpc.stream_window import NetworkThreads, StreamLimits
 from trilith.base.rpc.undecodable import broken_field
 
 if TYPE_CHECKING:
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.call_threads import CallThreads
-    from trilith.base.rpc.tokens import Refusal, Tokens
+    from trilith.base.rpc.tokens import Rejection, Tokens
 
-    Refused = Callable[[str, grpc.StatusCode], None]
+    Rejected = Callable[[str, grpc.StatusCode], None]
 
 logger = logging.getLogger(__name__)
 
@@ -73,14 +73,14 @@ class Intake(grpc.ServerInterceptor):
         max_bytes: int,
         bounds_wait: bool = False,
         tokens: Tokens | None = None,
-        refused: Refused | None = None,
+        rejected: Rejected | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
         """Apply tokens and limits to the calls of `service`. Health checks and reflection are exempt.
 
         max_streams: gRPC's per-connection limit. bounds_wait: Reject calls that would queue too long
             (Backlog).
-        refused: Called with the method and status of each rejected call. never_waits: See BriefCalls.
+        rejected: Called with the method and status of each rejected call. never_waits: See BriefCalls.
         """
         self._prefix = f"/{service}/"
         self._tokens = tokens
@@ -88,30 +88,30 @@ class Intake(grpc.ServerInterceptor):
         brief = self._brief = BriefCalls(threads, clock, never_waits)
         self._backlog = Backlog(clock, lambda: threads.waiting + len(brief))
         self._bounds_wait = bounds_wait
-        self._windows = StreamWindows(max_streams, clock)
+        self._windows = StreamLimits(max_streams, clock)
         self._network = NetworkThreads()
         # A semaphore in C: threading's take as long as a tenth of a small call.
         self._turns = SimpleQueue[None]()
         for _ in range(turns):
             self._turns.put(None)
-        self._refused = refused or (lambda _method, _code: None)
+        self._rejected = rejected or (lambda _method, _code: None)
         self._undecodable = _UndecodableLog(clock)
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._unfinished = UnfinishedCalls(clock, threads)
-        self._untaken = UntakenAnswers(clock)
+        self._untaken = UnreadResponses(clock)
         self.arrivals = Arrivals(
             threads,
             self._unfinished,
             max_bytes,
-            self._refused,
+            self._rejected,
             self._backlog,
             self._windows,
             brief,
             bounds_wait=bounds_wait,
         )
-        is_known = are_as_known()
+        is_known = private_api_works()
         self.pool: Any = self.arrivals if is_known else PublicPool(threads)
-        self._refusal = REFUSAL if is_known else refusal_aside()
+        self._rejection = REJECTION if is_known else rejection_aside()
 
     def start(self, server: grpc.Server) -> None:
         """Start the server that was created with `pool`."""
@@ -136,12 +136,14 @@ class Intake(grpc.ServerInterceptor):
         if not method.startswith(self._prefix):
             return handler
         if self._bounds_wait and self._backlog.is_too_long:  # 0
-            self._refused(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
-            return self._refusal
+            self._rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
+            return self._rejection
         if self._tokens is None:
             return handler
-        refusal = self._tokens.refusal(said_token(handler_call_details.invocation_metadata))  # 1
-        return handler if refusal is None else self._turn_away(method, refusal)
+        rejection = self._tokens.rejection(
+            bearer_token(handler_call_details.invocation_metadata)
+        )  # 1
+        return handler if rejection is None else self._turn_away(method, rejection)
 
     def look(self) -> None:
         """Time out stalled clients and adjust the stream limits of connections. Call this periodically."""
@@ -164,18 +166,18 @@ class Intake(grpc.ServerInterceptor):
             body = self.arrivals.wait(method, requests, context)  # 2
             return self._decoded(method, decode, body, context)
 
-        def answer(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
+        def respond(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
             found = handler.unary_unary(request_of(requests, context), context)
             self._untaken.add(context)  # 6
             return found
 
-        def answer_in_turn(
+        def respond_in_turn(
             requests: Arrived | Iterator[bytes], context: grpc.ServicerContext
         ) -> Any:
             if not isinstance(requests, Arrived):
                 requests = self.arrivals.admit(self.arrivals.wait(method, requests, context))
             try:
-                found = self._answer_in_turn(method, handler, requests, context)
+                found = self._respond_in_turn(method, handler, requests, context)
             finally:
                 self.arrivals.leave(requests)
             self._untaken.add(context)  # 6
@@ -206,32 +208,32 @@ class Intake(grpc.ServerInterceptor):
             return grpc.stream_stream_rpc_method_handler(converse, None, serialize)
         if not handler.response_streaming:
             if path.startswith(self._prefix):
-                setattr(answer_in_turn, REQUEST_FIRST, method)
-                return grpc.stream_unary_rpc_method_handler(answer_in_turn, None, serialize)
-            return grpc.stream_unary_rpc_method_handler(answer, None, serialize)
+                setattr(respond_in_turn, REQUEST_FIRST, method)
+                return grpc.stream_unary_rpc_method_handler(respond_in_turn, None, serialize)
+            return grpc.stream_unary_rpc_method_handler(respond, None, serialize)
         if getattr(handler.unary_stream, "experimental_non_blocking", False):
             # For Health.Watch, gRPC passes `send`, and the call continues without a thread.
             begin.experimental_non_blocking = True  # type: ignore[attr-defined]
             return grpc.stream_stream_rpc_method_handler(begin, None, serialize)
         return grpc.stream_stream_rpc_method_handler(stream, None, serialize)
 
-    def _turn_away(self, method: str, refusal: Refusal) -> grpc.RpcMethodHandler[Any, Any]:
+    def _turn_away(self, method: str, rejection: Rejection) -> grpc.RpcMethodHandler[Any, Any]:
         """Return a handler that rejects a call for an invalid token or an exceeded rate limit."""
 
-        def refuse(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
-            if refusal.retry_after_s is None:
-                self._refuse(method, context, grpc.StatusCode.UNAUTHENTICATED, refusal.why)
-            self._refuse_for_now(method, context, refusal.why, refusal.retry_after_s)
+        def reject(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
+            if rejection.retry_after_s is None:
+                self._reject(method, context, grpc.StatusCode.UNAUTHENTICATED, rejection.why)
+            self._reject_for_now(method, context, rejection.why, rejection.retry_after_s)
 
-        return grpc.stream_unary_rpc_method_handler(refuse)
+        return grpc.stream_unary_rpc_method_handler(reject)
 
-    def _answer_in_turn(
+    def _respond_in_turn(
         self, method: str, handler: Any, request: Arrived, context: grpc.ServicerContext
     ) -> Any:
         """Wait for a permit, then run the handler and return its response."""
-        self._backlog.asked(context.time_remaining())
+        self._backlog.requested(context.time_remaining())
         if not request.has_room:  # 3
-            self._refuse_for_now(
+            self._reject_for_now(
                 method,
                 context,
                 "this server has reached its memory limit for in-flight requests; try again in a moment",
@@ -242,13 +244,13 @@ class Intake(grpc.ServerInterceptor):
             return work(self._decoded(method, decode, request.body, context), context)
         self._await_turn(method, context)  # 4
         try:
-            answer = work(self._decoded(method, decode, request.body, context), context)
+            respond = work(self._decoded(method, decode, request.body, context), context)
         finally:
             self._turns.put(None)
-        self._backlog.answered()
+        self._backlog.responded()
         if self._windows.are_narrow:
-            self._windows.answered(context.peer(), widen=self._backlog.fullness < _CAUGHT_UP)
-        return answer
+            self._windows.responded(context.peer(), widen=self._backlog.fullness < _CAUGHT_UP)
+        return respond
 
     def _await_turn(self, method: str, context: grpc.ServicerContext) -> None:
         try:
@@ -258,7 +260,7 @@ class Intake(grpc.ServerInterceptor):
             try:
                 self._turns.get(timeout=left_s)
             except Empty:
-                self._refuse(
+                self._reject(
                     method,
                     context,
                     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -274,7 +276,7 @@ class Intake(grpc.ServerInterceptor):
     ) -> Any:
         """Decode a request body, or reject the call."""  # 5
         if body is None:
-            self._refuse(
+            self._reject(
                 method, context, grpc.StatusCode.INVALID_ARGUMENT, "the call has no request message"
             )
         if decode is None:
@@ -285,20 +287,20 @@ class Intake(grpc.ServerInterceptor):
             kind = getattr(getattr(decode, "__self__", None), "DESCRIPTOR", None)
             where = None if kind is None else broken_field(body, kind)
             why = f"the request cannot be decoded ({len(body)} bytes): {where or error}"
-        self._undecodable.note(method, context.peer(), why)
-        return self._refuse(method, context, grpc.StatusCode.INVALID_ARGUMENT, why)
+        self._undecodable.record(method, context.peer(), why)
+        return self._reject(method, context, grpc.StatusCode.INVALID_ARGUMENT, why)
 
-    def _refuse_for_now(
+    def _reject_for_now(
         self, method: str, context: grpc.ServicerContext, why: str, wait_s: float = _ROOM_S
     ) -> NoReturn:
         """Reject a call with a hint for when to retry."""
         context.set_trailing_metadata(retry_hint(wait_s))
-        self._refuse(method, context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
+        self._reject(method, context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
 
-    def _refuse(
+    def _reject(
         self, method: str, context: grpc.ServicerContext, code: grpc.StatusCode, why: str
     ) -> NoReturn:
-        self._refused(method, code)
+        self._rejected(method, code)
         context.abort(code, why)
         raise AssertionError("context.abort() did not raise")
 
@@ -312,7 +314,7 @@ class _UndecodableLog:
         self._next_s = float("-inf")
         self._count = 0
 
-    def note(self, method: str, peer: str, why: str) -> None:
+    def record(self, method: str, peer: str, why: str) -> None:
         now_s = self._clock.monotonic_s()
         with self._lock:
             self._count += 1

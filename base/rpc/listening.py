@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,14 +42,14 @@ def listeners(
     """
     take_over(host, port)
     sockets: list[socket.socket] = []
-    refused: OSError | None = None
+    rejected: OSError | None = None
     try:
         found = socket.getaddrinfo(
             host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, UnicodeError) as error:
         raise PortUnavailableError(
-            f"{joined(host, port)} cannot be listened on: the host name {host} does not resolve"
+            f"{join_host_port(host, port)} cannot be listened on: the host name {host} does not resolve"
         ) from error
     for family, _, _, _, (name, _, *more) in dict.fromkeys(found):
         taken = sockets[0].getsockname()[1] if sockets else port
@@ -57,13 +57,13 @@ def listeners(
             sockets.append(_listening(family, (name, taken, *more), backlog, shared=shared))
         except OSError as error:
             # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family.
-            if refused is None or error.errno == errno.EADDRINUSE:
-                refused = error
-    if refused is not None and (not sockets or refused.errno == errno.EADDRINUSE):
+            if rejected is None or error.errno == errno.EADDRINUSE:
+                rejected = error
+    if rejected is not None and (not sockets or rejected.errno == errno.EADDRINUSE):
         for one in sockets:
             one.close()
-        why = _WHY.get(refused.errno or 0, refused.strerror or str(refused))
-        raise PortUnavailableError(f"{joined(host, port)} cannot be listened on: {why}")
+        why = _WHY.get(rejected.errno or 0, rejected.strerror or str(rejected))
+        raise PortUnavailableError(f"{join_host_port(host, port)} cannot be listened on: {why}")
     return sockets
 
 
@@ -94,7 +94,7 @@ def why_unavailable(host: str, port: int, otherwise: object) -> str:
         HeldPort(host, port).release()
     except PortUnavailableError as error:
         return str(error)
-    return f"{joined(host, port)} cannot be listened on: {otherwise}"
+    return f"{join_host_port(host, port)} cannot be listened on: {otherwise}"
 
 
 # The minimum connection limit, however low the open-file limit is.
@@ -102,7 +102,7 @@ _LEAST_CONNECTIONS = 16
 _ENOUGH_FILES = 65_536
 
 
-def most_connections() -> int:
+def max_connections() -> int:
     """Return a port's connection limit: a quarter of the open-file limit, so clients cannot exhaust it."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if files == resource.RLIM_INFINITY:

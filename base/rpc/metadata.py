@@ -18,7 +18,7 @@ def credentials(token: str) -> tuple[tuple[str, str], ...]:
     return ((_TOKEN_KEY, _TOKEN_SCHEME + token),)
 
 
-def said_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
+def bearer_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
     """Return the token of a call, or b"". The prefix "Bearer" is optional and case-insensitive (RFC 9110, 11.1)."""
     sent = dict(metadata).get(_TOKEN_KEY, "")
     said = (sent.encode() if isinstance(sent, str) else sent).strip()

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     import grpc
 
     from trilith.base.clock import Clock
-    from trilith.base.rpc.call_threads import CallThreads, Job
+    from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
 
 # The timeout for receiving a request, and the shorter one used while more than MANY are outstanding.
 BODY_S, SHORT_BODY_S = 10.0, 1.0
@@ -18,10 +18,10 @@ MANY = 64
 MOMENT_S = 0.1
 MOST_DETACHED = 1_024
 # The timeout for reading a response. A call with an earlier deadline ends by itself.
-ANSWER_S = 30.0
+CALL_TIMEOUT_S = 30.0
 
 
-class Call(Protocol):
+class CancelableCall(Protocol):
     """A cancelable call: gRPC's context, or the internal object behind it."""
 
     def cancel(self) -> object:
@@ -35,15 +35,15 @@ class UnfinishedCalls:
         self._clock = clock
         self._threads = threads
         self._lock = threading.Lock()
-        self._began: dict[Call, tuple[float, Job]] = {}
+        self._began: dict[CancelableCall, tuple[float, ScheduledCall]] = {}
 
-    def add(self, call: Call, job: Job) -> None:
+    def add(self, call: CancelableCall, job: ScheduledCall) -> None:
         """Start timing the arrival of a call's request."""
         began = self._clock.monotonic_s(), job
         with self._lock:
             self._began[call] = began
 
-    def remove(self, call: Call) -> bool:
+    def remove(self, call: CancelableCall) -> bool:
         """Stop timing a call. Return False if it was already canceled for being too slow."""
         with self._lock:
             return self._began.pop(call, None) is not None
@@ -51,8 +51,8 @@ class UnfinishedCalls:
     def look(self) -> None:
         """Detach slow calls, and cancel those that have timed out."""
         now_s = self._clock.monotonic_s()
-        slow: list[Job] = []
-        overdue: list[Call] = []
+        slow: list[ScheduledCall] = []
+        overdue: list[CancelableCall] = []
         with self._lock:
             for call, (began_s, job) in self._began.items():
                 if now_s - began_s < MOMENT_S:
@@ -70,7 +70,7 @@ class UnfinishedCalls:
             call.cancel()
 
 
-class UntakenAnswers:
+class UnreadResponses:
     """A thread-safe list of calls whose responses the client has not read yet.
 
     An unread response would stay in memory as long as the connection. gRPC ends a call at its deadline, so
@@ -80,14 +80,14 @@ class UntakenAnswers:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._answered: dict[grpc.ServicerContext, float] = {}
+        self._responded: dict[grpc.ServicerContext, float] = {}
 
     def add(self, call: grpc.ServicerContext) -> None:
         """Track a response until gRPC reports that the client has read it or disconnected."""
-        if call.time_remaining() <= ANSWER_S:
+        if call.time_remaining() <= CALL_TIMEOUT_S:
             return
         with self._lock:
-            self._answered[call] = self._clock.monotonic_s()
+            self._responded[call] = self._clock.monotonic_s()
         if not call.add_callback(lambda: self._remove(call)):
             self._remove(call)
 
@@ -96,15 +96,15 @@ class UntakenAnswers:
         now_s = self._clock.monotonic_s()
         overdue = []
         with self._lock:
-            for call, answered_s in self._answered.items():
-                if now_s - answered_s < ANSWER_S:
+            for call, responded_s in self._responded.items():
+                if now_s - responded_s < CALL_TIMEOUT_S:
                     break
                 overdue.append(call)
             for call in overdue:
-                del self._answered[call]
+                del self._responded[call]
         for call in overdue:
             call.cancel()
 
     def _remove(self, call: grpc.ServicerContext) -> None:
         with self._lock:
-            self._answered.pop(call, None)
+            self._responded.pop(call, None)

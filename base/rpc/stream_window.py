@@ -34,7 +34,7 @@ GONE_S = 2.0
 _NAME = "event_engine"
 
 
-class StreamWindows:
+class StreamLimits:
     """The adaptive stream limits of all of a server's connections. Thread-safe."""
 
     def __init__(self, streams: int, clock: Clock) -> None:
@@ -70,7 +70,7 @@ class StreamWindows:
             if len(kept) < self._most_each:
                 kept.append(call)
 
-    def answered(self, peer: str, *, widen: bool) -> None:
+    def responded(self, peer: str, *, widen: bool) -> None:
         """Record a response to a peer and, if `widen` is set, give its connection one more stream."""
         now_s = self._clock.monotonic_s()
         with self._lock:

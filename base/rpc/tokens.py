@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 # Shorter tokens are too easy to guess.
 LEAST_CHARACTERS = 8
 # The interval between checks of the token files, and the longer interval after a failed check.
-_LOOK_S, _LOOK_AGAIN_S = 1.0, 10.0
+_POLL_S, _POLL_AGAIN_S = 1.0, 10.0
 # A token may spend this many seconds of its rate limit in one burst.
 _BURST_S = 1.0
 # The tolerance for rounding errors in summed times.
@@ -50,7 +50,7 @@ class TokenSource:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """The reason for rejecting a call, and the seconds until a retry can succeed (None for never)."""
 
     why: str
@@ -78,7 +78,7 @@ class Tokens:
         self._sources = tuple(sources)
         self._files = WatchedFiles([one.file for one in sources if one.file is not None])
         self._paces: dict[bytes, _Pace] = {}
-        self._look_s = clock.monotonic_s() + _LOOK_S
+        self._poll_s = clock.monotonic_s() + _POLL_S
         try:
             self._read()
         except OSError as error:
@@ -86,15 +86,15 @@ class Tokens:
                 f"cannot read the token file {error.filename} ({error.strerror})"
             ) from error
 
-    def refusal(self, said: bytes) -> Refusal | None:
+    def rejection(self, said: bytes) -> Rejection | None:
         """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
-            if now_s >= self._look_s:
+            if now_s >= self._poll_s:
                 self._look(now_s)
             pace = self._paces.get(_digest(said))
             if pace is None:
-                return Refusal(
+                return Rejection(
                     "the token is wrong" if said else "a token is required, but none was sent"
                 )
             if pace.calls_per_s is None:
@@ -103,7 +103,7 @@ class Tokens:
             due_s = max(pace.due_s, now_s) + each_s
             early_s = due_s - now_s - max(_BURST_S, each_s)
             if early_s > _ROUNDING_S:
-                return Refusal(
+                return Rejection(
                     f"this token is limited to {pace.calls_per_s:g} calls per second; wait "
                     f"{early_s:.3f} s",
                     early_s,
@@ -112,12 +112,12 @@ class Tokens:
             return None
 
     def _look(self, now_s: float) -> None:
-        self._look_s = now_s + _LOOK_S
+        self._poll_s = now_s + _POLL_S
         try:
             if self._files.have_changed():
                 self._read()
         except (OSError, SpecError) as error:
-            self._look_s = now_s + _LOOK_AGAIN_S
+            self._poll_s = now_s + _POLL_AGAIN_S
             logger.warning(
                 "cannot reload the token files, so the previous tokens stay in use: %s", error
             )
@@ -134,7 +134,7 @@ class Tokens:
         self._paces = found
 
 
-class OwnToken:
+class ClientToken:
     """The token that a client sends, reloaded when its file changes. Thread-safe."""
 
     def __init__(self, token: str | Path | None) -> None:

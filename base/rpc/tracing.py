@@ -155,17 +155,17 @@ class _ServerTracing(grpc.ServerInterceptor):
         from opentelemetry import propagate, trace
 
         from trilith.base.rpc.arrivals import (
-            REFUSAL,  # it loads gRPC's server, which clients do without
+            REJECTION,  # it loads gRPC's server, which clients do without
         )
 
         handler: Any = continuation(handler_call_details)
         method = handler_call_details.method
-        answer = None if handler is None else handler.stream_unary
-        if answer is None or not method.startswith(_OURS) or handler is REFUSAL:
+        respond = None if handler is None else handler.stream_unary
+        if respond is None or not method.startswith(_OURS) or handler is REJECTION:
             return handler  # type: ignore[no-any-return]
 
-        @wraps(answer)  # keep the attributes that Intake set on the handler
-        def traced_answer(requests: Iterator[bytes], context: Any) -> Any:
+        @wraps(respond)  # keep the attributes that Intake set on the handler
+        def traced_response(requests: Iterator[bytes], context: Any) -> Any:
             metadata = context.invocation_metadata()
             said = {key: value for key, value in metadata if isinstance(value, str)}
             parent = propagate.extract(said)
@@ -175,14 +175,14 @@ class _ServerTracing(grpc.ServerInterceptor):
             code = grpc.StatusCode.UNKNOWN
             try:
                 with trace.use_span(span, record_exception=False, set_status_on_exception=False):
-                    found = answer(requests, context)
+                    found = respond(requests, context)
                 code = grpc.StatusCode.OK
                 return found
             finally:
                 _end(span, context.code() or code)
 
         return grpc.stream_unary_rpc_method_handler(
-            traced_answer, handler.request_deserializer, handler.response_serializer
+            traced_response, handler.request_deserializer, handler.response_serializer
         )
 
 

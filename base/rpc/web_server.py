@@ -54,7 +54,7 @@ class WebServer(HttpServer):
         try:
             return await asyncio.to_thread(self._app, request)
         finally:
-            connection.answered()
+            connection.responded()
 
 
 def metrics_response(registry: CollectorRegistry, request: web.BaseRequest) -> web.Response:

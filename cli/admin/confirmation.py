@@ -31,7 +31,7 @@ def run_confirmed(
     `change` takes a dry-run flag. `yes` skips the prompt, and `dry_run` stops after the dry run. Raises
     NotConfirmedError if the user declines, or at once if standard input is not a terminal.
     """
-    if not dry_run and not yes and not is_attended():
+    if not dry_run and not yes and not is_interactive():
         raise NotConfirmedError(
             "nothing was done: this command needs confirmation, but standard input is not a terminal. "
             "Give --dry-run to preview the change, or --yes to apply it"
@@ -41,18 +41,18 @@ def run_confirmed(
         if dry_run:
             session.show(planned, lambda: text_of(planned))
             return
-        session.say(text_of(planned))
-        _ask(question)
+        session.notify(text_of(planned))
+        _request(question)
     done = change(False)
     session.show(done, lambda: text_of(done))
 
 
-def is_attended() -> bool:
+def is_interactive() -> bool:
     """Return whether standard input is a terminal, so that the user can be prompted."""
     return sys.stdin.isatty()
 
 
-def _ask(question: str) -> None:
+def _request(question: str) -> None:
     try:
         confirmed = typer.confirm(question, err=True)
     except typer.Abort:

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class Exit(IntEnum):
+class AdminExit(IntEnum):
     OK = 0
     FAILED = 1
     USAGE = 2
     NO_JOB = 3
-    REFUSED = 4
+    REJECTED = 4
     DAMAGED = 5
     INTERRUPTED = 130
 
@@ -55,7 +55,7 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
     try:
         yield
     except DamageFoundError as error:
-        raise typer.Exit(Exit.DAMAGED) from error
+        raise typer.Exit(AdminExit.DAMAGED) from error
     except PsError as error:
         code = code_of(error)
         typer.echo(f"ps-admin: {error}", err=True)
@@ -68,10 +68,10 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
             "interrupted; if the operation has started, it continues in the job: see ps-admin status",
             err=True,
         )
-        raise typer.Exit(Exit.INTERRUPTED) from None
+        raise typer.Exit(AdminExit.INTERRUPTED) from None
 
 
-def code_of(error: PsError) -> Exit:
+def code_of(error: PsError) -> AdminExit:
     from trilith.base.errors import (
         CorruptBlockError,
         CorruptFileError,
@@ -81,10 +81,10 @@ def code_of(error: PsError) -> Exit:
     )
     from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 
-    codes: tuple[tuple[tuple[type[PsError], ...], Exit], ...] = (
-        ((NoRunningJobError, AdminUnreachableError), Exit.NO_JOB),
-        ((NotConfirmedError, AdminRefusedError, StoreInUseError), Exit.REFUSED),
-        ((CorruptFileError, CorruptBlockError), Exit.DAMAGED),
-        ((SpecError, UnknownTableError), Exit.USAGE),
+    codes: tuple[tuple[tuple[type[PsError], ...], AdminExit], ...] = (
+        ((NoRunningJobError, AdminUnreachableError), AdminExit.NO_JOB),
+        ((NotConfirmedError, AdminRefusedError, StoreInUseError), AdminExit.REJECTED),
+        ((CorruptFileError, CorruptBlockError), AdminExit.DAMAGED),
+        ((SpecError, UnknownTableError), AdminExit.USAGE),
     )
-    return next((code for kinds, code in codes if isinstance(error, kinds)), Exit.FAILED)
+    return next((code for kinds, code in codes if isinstance(error, kinds)), AdminExit.FAILED)

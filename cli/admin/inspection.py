@@ -95,8 +95,8 @@ def inspect_fid(
             rows = job.inspect_fid(number, table, named)
         else:
             rows = session.store().inspect_fid(number, table, named, at=at)
-    answer = {"rows": [row_object(row) for row in rows]}
-    session.show(answer, lambda: _rows_rendered(rows))
+    respond = {"rows": [row_object(row) for row in rows]}
+    session.show(respond, lambda: _rows_rendered(rows))
 
 
 @inspect_app.command("slot")
@@ -216,7 +216,7 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
 
 
 def _cells(row: InspectedRow) -> list[str]:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     return [
@@ -224,9 +224,9 @@ def _cells(row: InspectedRow) -> list[str]:
         screen.id_of(row),
         "row" if row.present else "no row",
         str(row.shard),
-        figures.instant(None if row.last_seen_s is None else row.last_seen_s * 1_000_000),
-        figures.instant(None if row.expires_s is None else row.expires_s * 1_000_000),
-        figures.number(row.occurrences),
+        formatting.instant(None if row.last_seen_s is None else row.last_seen_s * 1_000_000),
+        formatting.instant(None if row.expires_s is None else row.expires_s * 1_000_000),
+        formatting.number(row.occurrences),
         _floats(row.weights),
         _floats(row.state),
     ]
@@ -242,14 +242,14 @@ def slots_rendered(slots: Sequence[InspectedSlot]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
     if not slots:
         return "no table has that slot"
     parts: list[Any] = []
     for slot in slots:
         oldest, newest = (
-            figures.instant(None if seen is None else seen * 1_000_000)
+            formatting.instant(None if seen is None else seen * 1_000_000)
             for seen in (slot.oldest_seen_s, slot.newest_seen_s)
         )
         parts.append(
@@ -267,12 +267,12 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     title = Text(f"epoch {report.before_epoch} to {report.after_epoch}", "bold").append(
-        f"  event time {figures.instant(report.event_ts_us_before)} to "
-        f"{figures.instant(report.event_ts_us_after)}",
+        f"  event time {formatting.instant(report.event_ts_us_before)} to "
+        f"{formatting.instant(report.event_ts_us_after)}",
         "not bold",
     )
     tables = screen.table_of(
@@ -283,11 +283,11 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
         tables.add_row(
             table.table,
             *map(
-                figures.number,
+                formatting.number,
                 (table.rows_before, table.rows_after, table.added, table.removed, table.changed),
             ),
-            figures.number(table.largest_change, 6),
-            figures.UNKNOWN if table.largest_fid is None else screen.fid(table.largest_fid),
+            formatting.number(table.largest_change, 6),
+            formatting.UNKNOWN if table.largest_fid is None else screen.fid(table.largest_fid),
         )
     parts: list[Any] = [title, tables]
     if report.dense:
@@ -295,12 +295,12 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
             "dense variable", "difference", "largest change", text=("dense variable", "difference")
         )
         for variable in report.dense:
-            change = figures.number(variable.largest_change, 6)
+            change = formatting.number(variable.largest_change, 6)
             dense.add_row(variable.variable, variable.how, change)
         parts.append(dense)
     if report.positions:
         moved = screen.table_of("partition", "before", "after", text=("partition",))
         for partition, (before, after) in report.positions.items():
-            moved.add_row(title_of(partition), figures.number(before), figures.number(after))
+            moved.add_row(title_of(partition), formatting.number(before), formatting.number(after))
         parts.append(moved)
     return Group(*parts)

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.base.errors import SpecError
-from trilith.cli.admin.confirmation import is_attended, run_confirmed
+from trilith.cli.admin.confirmation import is_interactive, run_confirmed
 from trilith.cli.admin.exit_codes import NoRunningJobError
-from trilith.cli.admin.operating import operate
+from trilith.cli.admin.long_operations import operate
 from trilith.cli.admin.options import DryRun, Yes, on_target, skips_of
 from trilith.cli.admin.progress import progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     )
     from trilith.ps.store.manifest import Skips
 
-Which = Annotated[
+CheckpointArgument = Annotated[
     str,
     typer.Argument(
         metavar="EPOCH|NAME", help="Checkpoint epoch or snapshot name (see ps-admin list)."
@@ -38,20 +38,20 @@ Which = Annotated[
 _EPOCH = re.compile(r"[0-9]{1,18}")
 
 
-class What(Enum):
+class Activity(Enum):
     TRAINING = "training"
     PUBLISHING = "publishing"
 
 
-WhatArgument = Annotated[
-    What, typer.Argument(metavar="training|publishing", help="The activity to pause or resume.")
+ActivityArgument = Annotated[
+    Activity, typer.Argument(metavar="training|publishing", help="The activity to pause or resume.")
 ]
 
 
 @on_target
 def rollback(
     session: Session,
-    which: Which,
+    which: CheckpointArgument,
     skip: Annotated[
         list[str],
         typer.Option(
@@ -83,7 +83,9 @@ def rollback(
 
 
 @on_target
-def restore(session: Session, which: Which, yes: Yes = False, dry_run: DryRun = False) -> None:
+def restore(
+    session: Session, which: CheckpointArgument, yes: Yes = False, dry_run: DryRun = False
+) -> None:
     """Roll a running job back to a checkpoint, and replay the stream from there.
 
     Unlike rollback, this command skips no data. To start a stopped job from a checkpoint, run trilith train
@@ -97,7 +99,7 @@ def restore(session: Session, which: Which, yes: Yes = False, dry_run: DryRun = 
     if session.running() is None:
         epoch = which if which.isdigit() else session.store().manifest(which).at.epoch
         raise NoRunningJobError(
-            f"{session.store().why_nothing_answers()}, or trilith train JOB.yaml --from {epoch} to "
+            f"{session.store().why_unreachable()}, or trilith train JOB.yaml --from {epoch} to "
             "start it from this checkpoint"
         )
     _roll_back(session, which, {}, yes=yes, dry_run=dry_run)
@@ -198,7 +200,7 @@ def failover(
 
 
 @on_target
-def pause(session: Session, what: WhatArgument) -> None:
+def pause(session: Session, what: ActivityArgument) -> None:
     """Pause training, or pause publishing updates to replicas. Serving continues.
 
     A pause lasts until you run ps-admin resume. In contrast, a hold by the data guard ends by itself when the
@@ -219,7 +221,7 @@ def pause(session: Session, what: WhatArgument) -> None:
 
 
 @on_target
-def resume(session: Session, what: WhatArgument) -> None:
+def resume(session: Session, what: ActivityArgument) -> None:
     """Resume training or publishing after a pause.
 
     Resuming publishing also releases a hold by the data guard, which then treats the current data as normal.
@@ -265,7 +267,7 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
             )
         }
 
-    asks = not yes and is_attended()
+    asks = not yes and is_interactive()
     run_confirmed(session, change, _expire_text, "Free them?", yes=not asks, dry_run=dry_run)
 
 
@@ -304,7 +306,7 @@ def _expire_text(report: dict[str, Any]) -> str:
 
 
 def _rollback_text(report: RollbackReport) -> str:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     would = "would go" if report.dry_run else "went"
@@ -318,15 +320,15 @@ def _rollback_text(report: RollbackReport) -> str:
         f"  continues as epoch {report.epoch}, generation {report.generation}",
     ]
     if not report.dry_run:
-        lines.append(f"  training was stopped for {figures.seconds(report.seconds)}")
+        lines.append(f"  training was stopped for {formatting.seconds(report.seconds)}")
     return "\n".join(lines)
 
 
 def _reshard_text(report: ReshardReport) -> str:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
 
     would = "would go" if report.dry_run else "went"
-    took = "" if report.dry_run else f", in {figures.seconds(report.seconds)}"
+    took = "" if report.dry_run else f", in {formatting.seconds(report.seconds)}"
     return (
         f"{would} from {report.shards_before} to {report.shards_after} shards with {report.rows:,} "
         f"rows{took}; continues as epoch {report.epoch}, generation {report.generation}"
@@ -335,12 +337,12 @@ def _reshard_text(report: ReshardReport) -> str:
 
 
 def _failover_text(report: FailoverReport) -> str:
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     source = "its standby" if report.source == "standby" else "its state in the store"
     return (
         f"shard {report.shard} was replaced by {source}, at epoch {report.epoch}, generation "
-        f"{report.generation}, in {figures.seconds(report.seconds)}; the stream is replayed from "
+        f"{report.generation}, in {formatting.seconds(report.seconds)}; the stream is replayed from "
         f"{screen.positions(report.positions)}"
     )

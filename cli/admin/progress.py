@@ -17,7 +17,7 @@ _SCREEN_INTERVAL_S = 0.5
 _LOG_INTERVAL_S = 10.0
 
 
-class Step:
+class ProgressText:
     """The current progress text of a command. Call it with a string to update the text."""
 
     def __init__(self, what: str) -> None:
@@ -28,11 +28,11 @@ class Step:
 
 
 # The step of the outermost progress(); a process runs one command.
-_current: list[Step] = []
+_current: list[ProgressText] = []
 
 
 @contextmanager
-def progress(what: str) -> Iterator[Step]:
+def progress(what: str) -> Iterator[ProgressText]:
     """Show a progress text and the elapsed time, on one updating line or as log lines.
 
     A nested call temporarily replaces the text of the outermost call.
@@ -45,7 +45,7 @@ def progress(what: str) -> Iterator[Step]:
         finally:
             outer.what = before
         return
-    step, done = Step(what), threading.Event()
+    step, done = ProgressText(what), threading.Event()
     printer = threading.Thread(target=_print, args=(step, done), name="progress", daemon=True)
     printer.start()
     _current.append(step)
@@ -57,7 +57,7 @@ def progress(what: str) -> Iterator[Step]:
         printer.join()
 
 
-def _print(step: Step, done: threading.Event) -> None:
+def _print(step: ProgressText, done: threading.Event) -> None:
     clock, is_screen = SystemClock(), sys.stderr.isatty()
     began_s = clock.monotonic_s()
     wait_s, longest = _QUIET_S, 0

@@ -91,7 +91,7 @@ class Session:
         client = self.running()
         if client is None:
             with progress(f"looking for the last job of {printable_url(self.target)}"):
-                why = self.store().why_nothing_answers()
+                why = self.store().why_unreachable()
             raise NoRunningJobError(why)
         return client
 
@@ -105,10 +105,10 @@ class Session:
                 self._store = OfflineStore.at(url, deadline_s=self.timeout_s)
         return self._store
 
-    def show(self, answer: Any, render: Callable[[], RenderableType]) -> None:
+    def show(self, respond: Any, render: Callable[[], RenderableType]) -> None:
         """Print a result as JSON (with NaN and infinity as null) or in human-readable form."""
         if self.as_json:
-            typer.echo(json.dumps(_plain(answer), allow_nan=False))
+            typer.echo(json.dumps(_plain(respond), allow_nan=False))
             return
         picture = render()
         if isinstance(picture, str):
@@ -118,7 +118,7 @@ class Session:
 
         console().print(picture)
 
-    def say(self, message: str) -> None:
+    def notify(self, message: str) -> None:
         typer.echo(message, err=True)
 
     def _store_url(self) -> str:
@@ -151,13 +151,13 @@ class Session:
         return self._stack.enter_context(client)
 
 
-def _plain(answer: Any) -> Any:
-    if is_dataclass(answer) and not isinstance(answer, type):
-        return _plain(asdict(answer))
-    if isinstance(answer, dict):
-        return {key: _plain(value) for key, value in answer.items()}
-    if isinstance(answer, (list, tuple)):
-        return [_plain(value) for value in answer]
-    if isinstance(answer, float) and not isfinite(answer):
+def _plain(respond: Any) -> Any:
+    if is_dataclass(respond) and not isinstance(respond, type):
+        return _plain(asdict(respond))
+    if isinstance(respond, dict):
+        return {key: _plain(value) for key, value in respond.items()}
+    if isinstance(respond, (list, tuple)):
+        return [_plain(value) for value in respond]
+    if isinstance(respond, float) and not isfinite(respond):
         return None
-    return answer
+    return respond

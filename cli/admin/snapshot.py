@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cli.admin.confirmation import run_confirmed
 from trilith.cli.admin.exit_codes import DamageFoundError
-from trilith.cli.admin.operating import operate
+from trilith.cli.admin.long_operations import operate
 from trilith.cli.admin.options import DryRun, Yes, on_target, seconds_of, size_of
 from trilith.cli.admin.progress import progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
@@ -103,8 +103,8 @@ def list_(session: Session) -> None:
     job = session.running()
     with progress("listing"):
         found = job.checkpoints() if job is not None else session.store().checkpoints()
-    answer = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
-    session.show(answer, lambda: _checkpoints_rendered(found))
+    respond = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
+    session.show(respond, lambda: _checkpoints_rendered(found))
 
 
 @snapshot_app.command("verify")
@@ -285,8 +285,8 @@ def _name_of(now_us: int) -> str:
 
 
 def _snapshot_text(snapshot: str, checkpoint: Checkpoint) -> str:
-    rows = figures.count(checkpoint.rows, "row")
-    shards = figures.count(checkpoint.shards, "shard")
+    rows = formatting.count(checkpoint.rows, "row")
+    shards = formatting.count(checkpoint.shards, "shard")
     return f"snapshot {snapshot}: epoch {checkpoint.epoch}, {rows} on {shards}"
 
 
@@ -303,11 +303,11 @@ def _checkpoints_rendered(checkpoints: Sequence[Checkpoint]) -> Any:
         table.add_row(
             str(checkpoint.epoch),
             str(checkpoint.generation),
-            figures.instant(checkpoint.created_us),
-            figures.instant(checkpoint.event_ts_us),
+            formatting.instant(checkpoint.created_us),
+            formatting.instant(checkpoint.event_ts_us),
             str(checkpoint.shards),
-            figures.number(checkpoint.rows),
-            figures.size(checkpoint.bytes_to_read),
+            formatting.number(checkpoint.rows),
+            formatting.size(checkpoint.bytes_to_read),
             "yes" if checkpoint.aligned else "no",
             checkpoint.pinned_by or "",
             screen.positions(checkpoint.positions),
@@ -319,7 +319,7 @@ def _verify_text(report: VerifyReport) -> str:
     checkpoints = report.checkpoints
     restorable = sum(found.restorable for found in checkpoints)
     summary = (
-        f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)} read; {restorable:,} "
+        f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)} read; {restorable:,} "
         f"of {len(checkpoints):,} checkpoints can be restored"
     )
     if report.newest_restorable_epoch is not None and restorable < len(checkpoints):
@@ -331,13 +331,13 @@ def _verify_text(report: VerifyReport) -> str:
     if report.unneeded:
         n = len(report.unneeded)
         lines.append(
-            f"{figures.count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
+            f"{formatting.count(n, 'file')} {'is' if n == 1 else 'are'} needed by no checkpoint; "
             f"ps-admin prune deletes {'it' if n == 1 else 'them'}"
         )
     if report.foreign:
         n = len(report.foreign)
         lines.append(
-            f"{figures.count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
+            f"{formatting.count(n, 'file')} {'does' if n == 1 else 'do'} not belong to the store: "
             f"{report.foreign[0]}{' and others' if n > 1 else ''}"
         )
     return "\n".join(lines)
@@ -350,12 +350,12 @@ def _prune_text(report: PruneReport) -> str:
     if len(epochs) == 1:
         which = f" (epoch {epochs[0]})"
     text = (
-        f"{would} {figures.count(len(epochs), 'checkpoint')}{which} and "
-        f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)}"
+        f"{would} {formatting.count(len(epochs), 'checkpoint')}{which} and "
+        f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)}"
     )
     if report.doubtful:
         text += (
-            f"\nkept {figures.count(report.doubtful, 'checkpoint')} of uncertain age, because the clock "
+            f"\nkept {formatting.count(report.doubtful, 'checkpoint')} of uncertain age, because the clock "
             "changed or the job was paused; the limits on count and size still apply"
         )
     return text
@@ -368,7 +368,7 @@ def _deletion_text(report: SnapshotDeletion) -> str:
 
 
 def _export_text(report: ExportReport, kind: ExportFormat) -> str:
-    files = f"{figures.count(report.files, 'file')}, {figures.size(report.bytes)}"
+    files = f"{formatting.count(report.files, 'file')}, {formatting.size(report.bytes)}"
     if kind is not ExportFormat.STORE:
         form = "ONNX" if kind is ExportFormat.ONNX else "Parquet"
         return f"epoch {report.epoch} written to {report.destination} as {form}: {files}"

@@ -89,7 +89,7 @@ def _rendered(tables: Sequence[TableStatus]) -> Any:
     from rich.padding import Padding
     from rich.text import Text
 
-    from trilith.base import formatting as figures
+    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     parts: list[Any] = []
@@ -103,7 +103,7 @@ def _rendered(tables: Sequence[TableStatus]) -> Any:
         counts = (
             f"{table.rows:,} rows{capacity} (by shard: "
             f"{', '.join(f'{rows:,}' for rows in table.rows_by_shard)}) in "
-            f"{figures.size(table.allocated_bytes)}; {table.rows_admitted:,} admitted, "
+            f"{formatting.size(table.allocated_bytes)}; {table.rows_admitted:,} admitted, "
             f"{table.rows_expired:,} expired, {table.rows_evicted:,} evicted, "
             f"{table.occurrences_refused:,} occurrences not admitted"
         )

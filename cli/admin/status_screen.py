@@ -16,7 +16,7 @@ from rich.constrain import Constrain
 from rich.live import Live
 from rich.text import Text
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cli.admin import screen
 from trilith.cli.terminal.console import console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus
 
 _REASONS_SHOWN = 5
-_FIGURES_COLUMNS = 80
+_METRICS_COLUMNS = 80
 _KEYS = "q to quit"
 
 
@@ -64,7 +64,7 @@ def watch(job: AdminTarget, first: JobStatus, interval_s: float) -> None:
 
 
 def status_panel(status: JobStatus) -> RenderableType:
-    parts: list[RenderableType] = [_title(status), *_problems(status.problems), _figures(status)]
+    parts: list[RenderableType] = [_title(status), *_problems(status.problems), _metrics(status)]
     if status.shards:
         parts.append(_shards_table(status.shards))
     if status.replicas:
@@ -78,22 +78,22 @@ def status_panel(status: JobStatus) -> RenderableType:
 def store_note(store: StoreStatus | None, now_us: int) -> Text:
     if store is None:
         return Text("store: none, so the job cannot roll back to a checkpoint", "yellow")
-    note = Text(f"store {store.url}: ")
-    note.append(store.state, "green" if store.state == "ok" else "yellow")
+    record = Text(f"store {store.url}: ")
+    record.append(store.state, "green" if store.state == "ok" else "yellow")
     if store.committed_epoch is None or store.committed_us is None:
-        note.append(", no checkpoint yet")
+        record.append(", no checkpoint yet")
     else:
         age_s = max((now_us - store.committed_us) / 1e6, 0.0)
-        note.append(
-            f", newest checkpoint epoch {store.committed_epoch:,}, {figures.span(age_s)} ago"
+        record.append(
+            f", newest checkpoint epoch {store.committed_epoch:,}, {formatting.span(age_s)} ago"
         )
-    checkpoints = figures.count(store.checkpoints, "checkpoint")
-    note.append(f", {checkpoints} in {figures.size(store.stored_bytes)}")
+    checkpoints = formatting.count(store.checkpoints, "checkpoint")
+    record.append(f", {checkpoints} in {formatting.size(store.stored_bytes)}")
     if store.compacting:
-        note.append(", compacting")
+        record.append(", compacting")
     if store.last_error is not None:
-        note.append(f"\n  {store.last_error}", "yellow")
-    return note
+        record.append(f"\n  {store.last_error}", "yellow")
+    return record
 
 
 def _frame(status: JobStatus, error: str | None) -> RenderableType:
@@ -120,7 +120,7 @@ def _title(status: JobStatus) -> Text:
     up_s = (status.now_us - status.started_us) / 1e6
     title.append(
         f"  model {status.model}, trilith {status.version}, pid {status.pid} on {status.host}, "
-        f"up {figures.span(up_s)}",
+        f"up {formatting.span(up_s)}",
         "dim",
     )
     return title
@@ -135,21 +135,22 @@ def _problems(problems: Sequence[Problem]) -> list[Text]:
     return lines
 
 
-def _figures(status: JobStatus) -> RenderableType:
+def _metrics(status: JobStatus) -> RenderableType:
     """Render the job's metrics in columns that fit a small terminal."""
     cells = [
-        ("examples", figures.number(status.examples)),
-        ("rate", f"{figures.number(status.examples_per_s)}/s"),
-        ("event time", figures.instant(status.event_ts_us)),
-        ("epoch", figures.number(status.epoch)),
-        ("generation", figures.number(status.generation)),
+        ("examples", formatting.number(status.examples)),
+        ("rate", f"{formatting.number(status.examples_per_s)}/s"),
+        ("event time", formatting.instant(status.event_ts_us)),
+        ("epoch", formatting.number(status.epoch)),
+        ("generation", formatting.number(status.generation)),
     ]
     cells += WorkerSkew.of(status.shards).shown()
     cells += [
-        (name.replace("_", " "), figures.number(value, 4)) for name, value in status.metrics.items()
+        (name.replace("_", " "), formatting.number(value, 4))
+        for name, value in status.metrics.items()
     ]
     texts = [Text.assemble((f"{label} ", "dim"), (value, "bold")) for label, value in cells]
-    return Constrain(Columns(texts, padding=(0, 2)), _FIGURES_COLUMNS)
+    return Constrain(Columns(texts, padding=(0, 2)), _METRICS_COLUMNS)
 
 
 def _shards_table(shards: Sequence[ShardStatus]) -> Table:
@@ -160,13 +161,13 @@ def _shards_table(shards: Sequence[ShardStatus]) -> Table:
     for shard in shards:
         table.add_row(
             str(shard.shard),
-            figures.number(shard.rows),
-            figures.size(shard.allocated_bytes),
-            figures.number(shard.epoch),
+            formatting.number(shard.rows),
+            formatting.size(shard.allocated_bytes),
+            formatting.number(shard.epoch),
             str(shard.generation),
-            figures.number(shard.standby_epoch),
-            figures.number(shard.pushes_applied),
-            figures.number(shard.pushes_repeated),
+            formatting.number(shard.standby_epoch),
+            formatting.number(shard.pushes_applied),
+            formatting.number(shard.pushes_repeated),
             screen.positions(shard.positions),
         )
     return table
@@ -182,12 +183,12 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
         table.add_row(
             replica.address,
             state if replica.last_error is None else f"{state}: {replica.last_error}",
-            figures.number(replica.rows),
-            " ".join(map(str, replica.epochs)) or figures.UNKNOWN,
-            figures.seconds(replica.age_s),
-            figures.instant(replica.newest_event_ts_us),
-            figures.seconds(replica.staleness_p50_s),
-            figures.seconds(replica.staleness_p99_s),
+            formatting.number(replica.rows),
+            " ".join(map(str, replica.epochs)) or formatting.UNKNOWN,
+            formatting.seconds(replica.age_s),
+            formatting.instant(replica.newest_event_ts_us),
+            formatting.seconds(replica.staleness_p50_s),
+            formatting.seconds(replica.staleness_p99_s),
         )
     return table
 
@@ -202,8 +203,8 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
             f"{model.name} ({model.label})",
             screen.share_text(model.share),
             f"{model.ready} of {model.replicas}",
-            figures.seconds(model.behind_s),
-            figures.seconds(model.age_s),
+            formatting.seconds(model.behind_s),
+            formatting.seconds(model.age_s),
             screen.trainer_text(model.trainer),
         )
     return table
@@ -224,29 +225,29 @@ def _notes(status: JobStatus) -> list[RenderableType]:
 
 
 def _operation_note(operation: Operation, now_us: int) -> Text:
-    note = Text("in progress: ").append(operation.name, "bold")
-    note.append(f", for {figures.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
+    record = Text("in progress: ").append(operation.name, "bold")
+    record.append(f", for {formatting.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
     if operation.waits_for is not None:
-        note.append(f"\n  waiting for {operation.waits_for}", "yellow")
+        record.append(f"\n  waiting for {operation.waits_for}", "yellow")
         if operation.cancellable:
-            note.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
-    return note
+            record.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
+    return record
 
 
 def _guard_note(guard: GuardStatus, now_us: int) -> Text:
-    note = Text("guard: ")
+    record = Text("guard: ")
     if guard.state != "holding":
         what = (
             "still collecting a baseline" if guard.state == "learning" else "the data looks normal"
         )
-        return note.append(what, "green" if guard.state == "watching" else "")
+        return record.append(what, "green" if guard.state == "watching" else "")
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
-    note.append(f"publishing is held, for {figures.span(since_s)}", "bold yellow")
+    record.append(f"publishing is held, for {formatting.span(since_s)}", "bold yellow")
     if guard.epoch:
-        note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
+        record.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
     for reason in guard.reasons:
-        note.append(f"\n  {reason}", "yellow")
-    return note.append("\n  to publish anyway, run ps-admin resume publishing")
+        record.append(f"\n  {reason}", "yellow")
+    return record.append("\n  to publish anyway, run ps-admin resume publishing")
 
 
 @dataclass

@@ -41,7 +41,7 @@ def run_command(app: Callable[[], object]) -> None:
     # gRPC logs every failed handshake, which any client can cause. Trilith reports call errors itself.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _open_missing_descriptors()
-    codecs.register_error(_ERRORS, _in_plain_signs)
+    codecs.register_error(_ERRORS, _ascii_fallback)
     out, err = _Output(1), _Output(2)
     sys.stdout, sys.stderr = _text(sys.stdout, out), _text(sys.stderr, err)
     code: str | int | None = 0
@@ -115,7 +115,7 @@ def _text(before: TextIO, output: _Output) -> TextIO:
     return cast("TextIO", text)
 
 
-def _in_plain_signs(error: UnicodeError) -> tuple[str | bytes, int]:
+def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:
     """Replace unencodable characters using _PLAIN. This is a codecs error handler."""
     if not isinstance(error, UnicodeEncodeError):
         raise error

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
-from trilith.base.rpc.addresses import host_of, is_loopback, why_unreached
+from trilith.base.rpc.addresses import explain_connection_failure, host_of, is_loopback
 from trilith.base.rpc.tls import Tls, open_channel
-from trilith.base.rpc.tokens import OwnToken
+from trilith.base.rpc.tokens import ClientToken
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import (
@@ -30,7 +30,7 @@ from trilith.cluster.coordinator.reports import (
     RollbackReport,
     ServedModel,
 )
-from trilith.ps.faults import FACTS_KEY, KIND_KEY, error_of
+from trilith.ps.grpc_errors import FACTS_KEY, KIND_KEY, error_of
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ _NOBODY_THERE = (
 )
 
 # Fits the service's maximum number of rows from the widest tables.
-_LONGEST_ANSWER_BYTES = 256 << 20
+_LONGEST_RESPONSE_BYTES = 256 << 20
 
 
 class AdminClient:
@@ -94,9 +94,9 @@ class AdminClient:
         """
         self.target = target
         self._timeout_s = timeout_s
-        self._token = OwnToken(token)
+        self._token = ClientToken(token)
         options: list[tuple[str, Any]] = [
-            ("grpc.max_receive_message_length", _LONGEST_ANSWER_BYTES),
+            ("grpc.max_receive_message_length", _LONGEST_RESPONSE_BYTES),
             # Reconnect to a restarted job within a second. By default gRPC backs off for two minutes.
             ("grpc.initial_reconnect_backoff_ms", 100),
             ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -118,19 +118,19 @@ class AdminClient:
         self._channel.close()
 
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
-        answer = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
-        return report_of(JobStatus, answer)
+        respond = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
+        return report_of(JobStatus, respond)
 
     def tables(self) -> list[TableStatus]:
-        answer = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
-        return [report_of(TableStatus, table) for table in answer.tables]
+        respond = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
+        return [report_of(TableStatus, table) for table in respond.tables]
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
         request = pb.InspectFidRequest(fid=fid, table=table, feature=feature)
-        answer = self._call(self._stub.InspectFid, request, QUICK_S)
-        return [report_of(InspectedRow, row) for row in answer.rows]
+        respond = self._call(self._stub.InspectFid, request, QUICK_S)
+        return [report_of(InspectedRow, row) for row in respond.rows]
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
@@ -144,40 +144,40 @@ class AdminClient:
             feature=name,
         )
         # The job reads every row of the table.
-        answer = self._call(self._stub.InspectSlot, request, LONG_S)
-        return [report_of(InspectedSlot, slot) for slot in answer.slots]
+        respond = self._call(self._stub.InspectSlot, request, LONG_S)
+        return [report_of(InspectedSlot, slot) for slot in respond.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
         request = pb.ListCheckpointsRequest()
-        answer = self._call(self._stub.ListCheckpoints, request, LONG_S)
-        return [report_of(Checkpoint, checkpoint) for checkpoint in answer.checkpoints]
+        respond = self._call(self._stub.ListCheckpoints, request, LONG_S)
+        return [report_of(Checkpoint, checkpoint) for checkpoint in respond.checkpoints]
 
     def create_snapshot(self, name: str) -> Checkpoint:
         request = pb.CreateSnapshotRequest(name=name)
-        answer = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
-        return report_of(Checkpoint, answer)
+        respond = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
+        return report_of(Checkpoint, respond)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
         request = pb.PruneRequest(dry_run=dry_run)
-        answer = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
-        return report_of(PruneReport, answer)
+        respond = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
+        return report_of(PruneReport, respond)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         ranges = {partition: ranges_message(each) for partition, each in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
-        answer = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
-        return report_of(RollbackReport, answer)
+        respond = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
+        return report_of(RollbackReport, respond)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
-        answer = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
-        return report_of(ReshardReport, answer)
+        respond = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
+        return report_of(ReshardReport, respond)
 
     def failover(self, shard: int) -> FailoverReport:
         request = pb.FailoverRequest(shard=shard)
-        answer = self._call(self._stub.Failover, request, LONG_S, changes=True)
-        return report_of(FailoverReport, answer)
+        respond = self._call(self._stub.Failover, request, LONG_S, changes=True)
+        return report_of(FailoverReport, respond)
 
     def pause(self, what: Pausable) -> None:
         request = pb.PauseRequest(what=pausable_message(what))
@@ -189,18 +189,18 @@ class AdminClient:
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         request = pb.ExpireRequest(dry_run=dry_run)
-        answer = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
-        if answer.dry_run != dry_run:
+        respond = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
+        if respond.dry_run != dry_run:
             raise AdminError(
                 self.target,
                 "the job runs an older release that ignores --dry-run here, so the expired rows were "
                 "freed",
             )
-        return dict(sorted(answer.rows.items()))
+        return dict(sorted(respond.rows.items()))
 
     def cancel(self, name: str | None = None) -> Operation:
-        answer = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
-        return report_of(Operation, answer.operation)
+        respond = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
+        return report_of(Operation, respond.operation)
 
     def models(self) -> list[ServedModel]:
         return self._serve_models(pb.ServeModelsRequest())
@@ -232,8 +232,8 @@ class AdminClient:
     def _serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
         changes = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
-        answer = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
-        return [report_of(ServedModel, one) for one in answer.models]
+        respond = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
+        return [report_of(ServedModel, one) for one in respond.models]
 
     def _call(
         self,
@@ -262,7 +262,7 @@ class AdminClient:
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,
-                f"cannot reach the job ({why_unreached(details) or details}){self._tls_hint(details)}",
+                f"cannot reach the job ({explain_connection_failure(details) or details}){self._tls_hint(details)}",
             )
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return AdminRefusedError(target, f"{details}; give the job's token with --token-file")

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.operation_tracker import RunningOperation, WaitReporter
     from trilith.cluster.coordinator.operations.guard import PublishingGuard
     from trilith.cluster.coordinator.reports import (
         Checkpoint,
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
         RollbackReport,
         ServedModel,
     )
-    from trilith.cluster.coordinator.under_way import Undertaking, Waiting
     from trilith.ps.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Skips
@@ -61,7 +61,7 @@ class JobTarget:
         self._coordinator = coordinator
         self._guard = guard
         self._job = coordinator.job
-        self._journal = Journal(self._job.say, self._job.clock)
+        self._journal = Journal(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
         self._pausing = threading.Lock()
@@ -110,10 +110,10 @@ class JobTarget:
         """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
         return self._operate(
             operation_names.snapshot(name),
-            lambda asked: snapshot.create_snapshot(self._coordinator, name, asked),
+            lambda requested: snapshot.create_snapshot(self._coordinator, name, requested),
             journal.snapshot_line,
             is_alone=True,
-            first=lambda asked: snapshot.prepare_snapshot(self._coordinator, name, asked),
+            first=lambda requested: snapshot.prepare_snapshot(self._coordinator, name, requested),
         )
 
     def prune(self, *, dry_run: bool) -> PruneReport:
@@ -121,9 +121,9 @@ class JobTarget:
         if dry_run:
             return snapshot.pruned(store, dry_run=True)
 
-        def prune(asked: Waiting) -> PruneReport:
-            snapshot.await_upkeep(self._job, store, asked)
-            asked.changes()
+        def prune(requested: WaitReporter) -> PruneReport:
+            snapshot.await_maintenance(self._job, store, requested)
+            requested.changes()
             return snapshot.pruned(store, dry_run=False)
 
         return self._operate(operation_names.PRUNE, prune, journal.prune_line)
@@ -134,11 +134,11 @@ class JobTarget:
             return plan_rollback(coordinator, epoch, skips)
         return self._operate(
             operation_names.rollback(epoch, skips),
-            lambda asked: roll_back(coordinator, epoch, skips, asked),
+            lambda requested: roll_back(coordinator, epoch, skips, requested),
             journal.rollback_line,
             is_alone=True,
             state="rolling back",
-            first=lambda asked: prepare_rollback(coordinator, epoch, skips, asked),
+            first=lambda requested: prepare_rollback(coordinator, epoch, skips, requested),
         )
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
@@ -146,11 +146,11 @@ class JobTarget:
         if dry_run:
             return plan_reshard(self._coordinator, shards)
 
-        def do(asked: Undertaking) -> ReshardReport:
+        def do(requested: RunningOperation) -> ReshardReport:
             def turn() -> AbstractContextManager[None]:
-                return self._operations.alone(asked, "resharding", patience_s=_LONG_TURN_S)
+                return self._operations.alone(requested, "resharding", timeout_s=_LONG_TURN_S)
 
-            return reshard(self._coordinator, shards, asked, turn)
+            return reshard(self._coordinator, shards, requested, turn)
 
         return self._operate(
             operation_names.reshard(shards), do, journal.reshard_line, is_single=True
@@ -159,7 +159,7 @@ class JobTarget:
     def failover(self, shard: int) -> FailoverReport:
         return self._operate(
             operation_names.failover(shard),
-            lambda asked: fail_over(self._coordinator, shard, asked),
+            lambda requested: fail_over(self._coordinator, shard, requested),
             journal.failover_line,
             is_alone=True,
             state="failing over",
@@ -180,7 +180,7 @@ class JobTarget:
                     self._job.publishing.is_paused = True
             self._job.fleet.nudge()
 
-        self._journal.note(f"pause {what}", pause, lambda _: "paused")
+        self._journal.record(f"pause {what}", pause, lambda _: "paused")
 
     def resume(self, what: Pausable) -> None:
         def resume() -> None:
@@ -196,22 +196,22 @@ class JobTarget:
                     self._job.publishing.is_paused = False
             self._job.fleet.nudge()
 
-        self._journal.note(f"resume {what}", resume, lambda _: "resumed")
+        self._journal.record(f"resume {what}", resume, lambda _: "resumed")
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         if dry_run:
             self._must_run("expire")
             return inspection.expire(self._job, dry_run=True)
 
-        def expire(asked: Waiting) -> Mapping[str, int]:
-            asked.changes()
-            return inspection.expire(self._job, asked=asked)
+        def expire(requested: WaitReporter) -> Mapping[str, int]:
+            requested.changes()
+            return inspection.expire(self._job, requested=requested)
 
         return self._operate(operation_names.EXPIRE, expire, journal.expire_line, is_alone=True)
 
     def cancel(self, name: str | None = None) -> Operation:
         cancelled = self._operations.cancel(name)
-        self._job.say(f"operator: {cancelled.name} was cancelled")
+        self._job.notify(f"operator: {cancelled.name} was cancelled")
         return cancelled
 
     def models(self) -> list[ServedModel]:
@@ -220,10 +220,10 @@ class JobTarget:
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
     ) -> list[ServedModel]:
-        def add(asked: Waiting) -> None:
+        def add(requested: WaitReporter) -> None:
             try:
                 models.add_model(
-                    self._coordinator, source, share, new_columns=new_columns, asked=asked
+                    self._coordinator, source, share, new_columns=new_columns, requested=requested
                 )
             except ClusterError as error:
                 raise SpecError(str(error)) from error
@@ -233,49 +233,51 @@ class JobTarget:
     def share_model(self, name: str, share: float) -> list[ServedModel]:
         return self._change_models(
             operation_names.share_model(name, share),
-            lambda asked: models.share_model(self._coordinator, name, share, asked),
+            lambda requested: models.share_model(self._coordinator, name, share, requested),
         )
 
     def remove_model(self, name: str) -> list[ServedModel]:
         return self._change_models(
             operation_names.remove_model(name),
-            lambda asked: models.remove_model(self._coordinator, name, asked),
+            lambda requested: models.remove_model(self._coordinator, name, requested),
         )
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
         """Promote a challenger without waiting for other operations, since it may be urgent."""
 
-        def promote(asked: Waiting) -> None:
-            models.promote(self._coordinator, name, max_behind_s=max_behind_s, asked=asked)
+        def promote(requested: WaitReporter) -> None:
+            models.promote(self._coordinator, name, max_behind_s=max_behind_s, requested=requested)
 
         return self._change_models(operation_names.promote(name), promote)
 
-    def _change_models(self, what: str, change: Callable[[Waiting], None]) -> list[ServedModel]:
+    def _change_models(
+        self, what: str, change: Callable[[WaitReporter], None]
+    ) -> list[ServedModel]:
         self._operate(what, change, lambda _: journal.models_line(self._listed()))
         return self._listed()
 
     def _listed(self) -> list[ServedModel]:
         return models.list_models(self._coordinator, scored=False)
 
-    def _store(self, asked: str) -> CheckpointStore:
+    def _store(self, requested: str) -> CheckpointStore:
         """Return the job's checkpoint store. Raises NoStoreError."""
-        self._must_run(asked)
-        return self._job.store.checkpoints(asked)
+        self._must_run(requested)
+        return self._job.store.checkpoints(requested)
 
-    def _must_run(self, asked: str) -> None:
+    def _must_run(self, requested: str) -> None:
         if self._job.lifecycle.stopped.is_set():
-            raise JobBusyError(f"{asked}: the job has ended; run ps-admin status for details")
+            raise JobBusyError(f"{requested}: the job has ended; run ps-admin status for details")
 
     def _operate(
         self,
         name: str,
-        do: Callable[[Undertaking], T],
+        do: Callable[[RunningOperation], T],
         line_of: Callable[[T], str],
         *,
         is_alone: bool = False,
         is_single: bool = False,
         state: str | None = None,
-        first: Callable[[Undertaking], None] = lambda _: None,
+        first: Callable[[RunningOperation], None] = lambda _: None,
     ) -> T:
         """Run an operation and log its result.
 
@@ -286,9 +288,9 @@ class JobTarget:
         self._must_run(name)
 
         def run() -> T:
-            with self._operations.begun(name, is_single=is_single) as asked:
-                first(asked)
-                with self._operations.alone(asked, state) if is_alone else nullcontext():
-                    return do(asked)
+            with self._operations.begun(name, is_single=is_single) as requested:
+                first(requested)
+                with self._operations.alone(requested, state) if is_alone else nullcontext():
+                    return do(requested)
 
-        return self._journal.note(name, run, line_of)
+        return self._journal.record(name, run, line_of)

@@ -24,11 +24,11 @@ T = TypeVar("T")
 class Journal:
     """Logs each operation with its result and duration. Thread-safe."""
 
-    def __init__(self, say: Callable[[str], None], clock: Clock) -> None:
-        self._say = say
+    def __init__(self, notify: Callable[[str], None], clock: Clock) -> None:
+        self._notify = notify
         self._clock = clock
 
-    def note(self, what: str, do: Callable[[], T], line_of: Callable[[T], str]) -> T:
+    def record(self, what: str, do: Callable[[], T], line_of: Callable[[T], str]) -> T:
         """Run an operation and log its result or error. `line_of` formats the result as one line."""
         began_s = self._clock.monotonic_s()
         try:
@@ -41,7 +41,7 @@ class Journal:
 
     def _log(self, what: str, result: str, began_s: float) -> None:
         seconds = self._clock.monotonic_s() - began_s
-        self._say(f"operator: {what}: {result} ({seconds:.2f} s)")
+        self._notify(f"operator: {what}: {result} ({seconds:.2f} s)")
 
 
 def rollback_line(report: RollbackReport) -> str:

@@ -93,7 +93,7 @@ def _metric_of(message: pb.Metric) -> float | None:
     return message.value if message.HasField("value") else None
 
 
-class Pair:
+class ReportCodec:
     """Converts between a report class and its message. Raises TypeError if their fields differ."""
 
     def __init__(self, report: type[Any], message: type[Message]) -> None:
@@ -108,15 +108,15 @@ class Pair:
         self._optional = [
             (place, name) for place, name, *_ in rules if described[name].has_presence
         ]
-        self._to_say = [(name, say) for _, name, say, _ in rules if say is not None]
+        self._to_encode = [(name, notify) for _, name, notify, _ in rules if notify is not None]
         self._to_read = [(place, read) for place, _, _, read in rules if read is not None]
 
     def said(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
         said = dict(zip(self._names, self._values(report), strict=True))
-        for name, say in self._to_say:
+        for name, notify in self._to_encode:
             if said[name] is not None:
-                said[name] = say(said[name])
+                said[name] = notify(said[name])
         return said
 
     def read(self, message: Message) -> Any:
@@ -136,13 +136,13 @@ def _rule(field: Any) -> tuple[_Change | None, _Change | None]:
     if kind is None:
         return None, tuple if field.is_repeated else None
     if field.message_type and kind.GetOptions().map_entry:
-        say, read = _rule(kind.fields_by_name["value"])
-        return say and partial(_each, say), partial(_each, read)
+        notify, read = _rule(kind.fields_by_name["value"])
+        return notify and partial(_each, notify), partial(_each, read)
     pair = PAIRS.get(kind.name)
-    say, read = (pair.said, pair.read) if pair else _RULES[kind.name]
+    notify, read = (pair.said, pair.read) if pair else _RULES[kind.name]
     if field.is_repeated:
-        return partial(map, say), lambda values: tuple(map(read, values))
-    return say, read
+        return partial(map, notify), lambda values: tuple(map(read, values))
+    return notify, read
 
 
 def _each(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -156,7 +156,7 @@ _RULES: dict[str, tuple[_Change, _Change]] = {
     "Ranges": (ranges_message, ranges_of),
 }
 # Nested reports must be listed before the reports that contain them.
-PAIRS: dict[str, Pair] = {}
+PAIRS: dict[str, ReportCodec] = {}
 for _kind in (
     InspectedRow,
     InspectedSlot,
@@ -177,4 +177,4 @@ for _kind in (
     Problem,
     JobStatus,
 ):
-    PAIRS[_kind.__name__] = Pair(_kind, getattr(pb, _kind.__name__))
+    PAIRS[_kind.__name__] = ReportCodec(_kind, getattr(pb, _kind.__name__))

@@ -15,7 +15,7 @@ from trilith.base.rpc.metadata import shortened
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.messages import message_of, pausable_of, ranges_of
-from trilith.ps.faults import code_of, metadata_of
+from trilith.ps.grpc_errors import code_of, metadata_of
 from trilith.ps.store.names import is_snapshot_name
 from trilith.ps.store.serving_record import ModelSource
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 # The limit on inspected rows, so that they fit into one response.
 MOST_ROWS = 10_000
@@ -62,7 +62,7 @@ class AdminService(pb_grpc.AdminServicer):
         self, request: pb.GetStatusRequest, context: grpc.ServicerContext
     ) -> pb.JobStatus:
         del request
-        return self._answer(
+        return self._respond(
             "status", context, lambda: message_of(pb.JobStatus, self._target.status())
         )
 
@@ -75,7 +75,7 @@ class AdminService(pb_grpc.AdminServicer):
             tables = self._target.tables()
             return pb.ListTablesResponse(tables=[message_of(pb.TableStatus, one) for one in tables])
 
-        return self._answer("tables", context, work)
+        return self._respond("tables", context, work)
 
     def InspectFid(  # noqa: N802
         self, request: pb.InspectFidRequest, context: grpc.ServicerContext
@@ -86,7 +86,7 @@ class AdminService(pb_grpc.AdminServicer):
             rows = self._target.inspect_fid(request.fid, table, feature)
             return pb.InspectFidResponse(rows=[message_of(pb.InspectedRow, row) for row in rows])
 
-        return self._answer("inspect fid", context, work)
+        return self._respond("inspect fid", context, work)
 
     def InspectSlot(  # noqa: N802
         self, request: pb.InspectSlotRequest, context: grpc.ServicerContext
@@ -107,7 +107,7 @@ class AdminService(pb_grpc.AdminServicer):
                 slots=[message_of(pb.InspectedSlot, one) for one in slots]
             )
 
-        return self._answer("inspect slot", context, work)
+        return self._respond("inspect slot", context, work)
 
     def ListCheckpoints(  # noqa: N802
         self, request: pb.ListCheckpointsRequest, context: grpc.ServicerContext
@@ -118,7 +118,7 @@ class AdminService(pb_grpc.AdminServicer):
             checkpoints = [message_of(pb.Checkpoint, one) for one in self._target.checkpoints()]
             return pb.ListCheckpointsResponse(checkpoints=checkpoints)
 
-        return self._answer("snapshot list", context, work)
+        return self._respond("snapshot list", context, work)
 
     def CreateSnapshot(  # noqa: N802
         self, request: pb.CreateSnapshotRequest, context: grpc.ServicerContext
@@ -181,7 +181,7 @@ class AdminService(pb_grpc.AdminServicer):
             self._target.pause(pausable_of(request.what))
             return pb.PauseResponse()
 
-        return self._answer("pause", context, work)
+        return self._respond("pause", context, work)
 
     def Resume(  # noqa: N802
         self, request: pb.ResumeRequest, context: grpc.ServicerContext
@@ -190,7 +190,7 @@ class AdminService(pb_grpc.AdminServicer):
             self._target.resume(pausable_of(request.what))
             return pb.ResumeResponse()
 
-        return self._answer("resume", context, work)
+        return self._respond("resume", context, work)
 
     def Expire(  # noqa: N802
         self, request: pb.ExpireRequest, context: grpc.ServicerContext
@@ -208,7 +208,7 @@ class AdminService(pb_grpc.AdminServicer):
             cancelled = self._target.cancel(request.name if request.HasField("name") else None)
             return pb.CancelResponse(operation=message_of(pb.Operation, cancelled))
 
-        return self._answer("cancel", context, work)
+        return self._respond("cancel", context, work)
 
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
@@ -220,28 +220,28 @@ class AdminService(pb_grpc.AdminServicer):
             models = _serve_models(self._target, request)
             return pb.Models(models=[message_of(pb.ServedModel, one) for one in models])
 
-        return self._answer(f"models {change or 'list'}", context, work)
+        return self._respond(f"models {change or 'list'}", context, work)
 
     def _operate(
         self,
         name: str,
         context: grpc.ServicerContext,
-        work: Callable[[], _Answer],
+        work: Callable[[], _Response],
         *,
         dry_run: bool = False,
-    ) -> _Answer:
+    ) -> _Response:
         """Run a long operation, and log it unless it is a dry run."""
 
-        def logged() -> _Answer:
+        def logged() -> _Response:
             with self._let_in(name):
                 if dry_run:
                     return work()
                 logger.info("%s, requested by %s", name, context.peer())
-                answer = work()
-                logger.info("%s: %s", name, " ".join(str(answer).split()) or "nothing to report")
-                return answer
+                respond = work()
+                logger.info("%s: %s", name, " ".join(str(respond).split()) or "nothing to report")
+                return respond
 
-        return self._answer(f"dry run of {name}" if dry_run else name, context, logged)
+        return self._respond(f"dry run of {name}" if dry_run else name, context, logged)
 
     @contextmanager
     def _let_in(self, name: str) -> Iterator[None]:
@@ -255,9 +255,9 @@ class AdminService(pb_grpc.AdminServicer):
         finally:
             self._operating.release()
 
-    def _answer(
-        self, name: str, context: grpc.ServicerContext, work: Callable[[], _Answer]
-    ) -> _Answer:
+    def _respond(
+        self, name: str, context: grpc.ServicerContext, work: Callable[[], _Response]
+    ) -> _Response:
         """Run the work for an authorized caller, and convert any error to a gRPC status."""
         try:
             if not context.is_active():

@@ -6,22 +6,24 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
 
 # Time for workers to retrain what a replaced shard has lost, before they are paused again.
 _LEARN_S = 0.5
-_ANSWER_S = 5.0
+_CALL_TIMEOUT_S = 5.0
 _POLL_S = 0.1
 
 
 @contextmanager
-def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) -> Iterator[None]:
+def paused_workers(
+    job: CoordinatorContext, what: str, deadline_s: float, requested: WaitReporter = NO_REPORTER
+) -> Iterator[None]:
     """Pause training for the duration of the context, with all shards at the same positions.
 
     1. Tell the workers to pause.
@@ -30,7 +32,7 @@ def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) 
     and start over. Workers paused by an operator also retrain it, but go no further.
     4. Resume the workers, whatever happened.
 
-    `what` prefixes error messages, and `asked` receives wait reports. Raises JobBusyError after `deadline_s`,
+    `what` prefixes error messages, and `requested` receives wait reports. Raises JobBusyError after `deadline_s`,
     or OperationCancelledError; the workers then continue as before.
     """
     by_s = job.clock.monotonic_s() + deadline_s
@@ -38,9 +40,9 @@ def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) 
         number = job.barrier.raise_()  # 1
         job.fleet.nudge()
         try:
-            _wait_still(job, number, what, by_s, asked)  # 2
-            if _is_aligned(job, what, by_s, asked):  # 3
-                asked.goes_on()
+            _wait_still(job, number, what, by_s, requested)  # 2
+            if _is_aligned(job, what, by_s, requested):  # 3
+                requested.goes_on()
                 yield
                 return
         finally:
@@ -51,12 +53,14 @@ def standstill(job: Job, what: str, deadline_s: float, asked: Waiting = NOBODY) 
                 f"{what}: the shards are still at different stream positions after {deadline_s:g} s, "
                 "because a replaced shard has not caught up; check the job's status and try again"
             )
-        asked.waits_for("a replaced shard to catch up")
+        requested.waits_for("a replaced shard to catch up")
         if job.lifecycle.stopped.wait(_LEARN_S):
             raise JobBusyError(f"{what}: the coordinator has stopped; check the job's status")
 
 
-def _wait_still(job: Job, number: int, what: str, by_s: float, asked: Waiting) -> None:
+def _wait_still(
+    job: CoordinatorContext, number: int, what: str, by_s: float, requested: WaitReporter
+) -> None:
     while True:
         missing = _moving(job, number)
         if not missing:
@@ -67,12 +71,12 @@ def _wait_still(job: Job, number: int, what: str, by_s: float, asked: Waiting) -
             raise JobBusyError(
                 f"{what}: worker(s) {listed} did not pause in time; check the job's status and try again"
             )
-        asked.waits_for(f"worker(s) {', '.join(map(str, missing))} to pause")
+        requested.waits_for(f"worker(s) {', '.join(map(str, missing))} to pause")
         # A dead worker sends no heartbeat, so poll too.
         job.members.wait_for(lambda: not _moving(job, number), min(left_s, _POLL_S))
 
 
-def _moving(job: Job, number: int) -> list[int]:
+def _moving(job: CoordinatorContext, number: int) -> list[int]:
     """Return the workers that seem to be up and have not confirmed the barrier."""
     found = []
     for worker in range(job.fleet.workers):
@@ -88,14 +92,17 @@ def _moving(job: Job, number: int) -> list[int]:
     return found
 
 
-def _is_aligned(job: Job, what: str, by_s: float, asked: Waiting) -> bool:
+def _is_aligned(job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter) -> bool:
     """Return whether all shards are at the same positions. Raises JobBusyError if one has no leader."""
     while not job.leaders.wait_whole(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: a shard has no leader; check the job's status")
-        asked.waits_for("every shard to have a leader")
+        requested.waits_for("every shard to have a leader")
     answers = job.fanout.each(
-        "report its position", job.leaders.all(), lambda _, led: led.seat.port.hello(), _ANSWER_S
+        "report its position",
+        job.leaders.all(),
+        lambda _, led: led.instance.port.hello(),
+        _CALL_TIMEOUT_S,
     )
     if answers.errors:
         return False

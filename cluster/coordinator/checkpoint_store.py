@@ -12,16 +12,16 @@ from trilith.base.redaction import printable_url
 from trilith.cluster.coordinator.warm_start import write_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.changed_fids import changed_between
 from trilith.ps.store.description import describe
-from trilith.ps.store.history import changed_between
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.serving_record import read_serving_record, write_serving_record
 from trilith.ps.store.tasks import run_in_place
-from trilith.ps.store.upkeep import Upkeep, UpkeepPolicy
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.ps.shard import Shard
     from trilith.ps.shard_spec import ShardSpec
-    from trilith.ps.store.history import FidsByShard
+    from trilith.ps.store.changed_fids import FidsByShard
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 
 _CLOSE_S = 5.0
 # A store call that takes longer is reported as unresponsive.
-_PATIENCE_S = 10.0
+_TIMEOUT_S = 10.0
 
 
 class CheckpointStore:
-    """A JobStore that holds the store's lease until it is closed. `say` receives messages for the user.
+    """A JobStore that holds the store's lease until it is closed. `notify` receives messages for the user.
 
     Call begin() before the first commit. After that, it is thread-safe.
     """
@@ -57,7 +57,7 @@ class CheckpointStore:
         plan: StoreSection,
         *,
         clock: Clock,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         successor: bool,
         is_current: Callable[[], bool] | None = None,
         is_replaced: bool = False,
@@ -66,16 +66,16 @@ class CheckpointStore:
     ) -> None:
         """Become the store's only writer. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
-        See ps.store.lease_record for `is_replaced` and ps.store.upkeep for `on_kept`. `run_tasks` runs
+        See ps.store.lease_record for `is_replaced` and ps.store.maintenance for `on_kept`. `run_tasks` runs
         compaction and resharding.
         """
         self._plan = plan
         self._on_kept = on_kept
         self._run_tasks = run_tasks
         self._clock = clock
-        self._say = say
+        self._notify = notify
         self._location = open_location(plan.url)
-        self._catalog = Catalog(self._location)
+        self._catalog = CheckpointCatalog(self._location)
         self._reading = threading.RLock()
         self._resources = ExitStack()
         self._newest: Manifest | None = None
@@ -109,9 +109,9 @@ class CheckpointStore:
         return self._lease.fencing_token
 
     @property
-    def upkeep(self) -> Upkeep:
+    def maintenance(self) -> Maintenance:
         """The background compaction and pruning."""
-        return self._upkeep
+        return self._maintenance
 
     def draw(self) -> int:
         return self._lease.advance()
@@ -128,13 +128,13 @@ class CheckpointStore:
         """Return a new Restorer, for use by one thread."""
         # It gets its own catalog, because a long restore may hold the lock of the shared one.
         memory_bytes = self._plan.compact_after.memory_bytes
-        catalog = Catalog(self._location)
-        return Restorer(self._location, catalog, self._say, memory_bytes, self._run_tasks)
+        catalog = CheckpointCatalog(self._location)
+        return Restorer(self._location, catalog, self._notify, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
         """Write a warm start's base snapshots, which a later commit makes valid. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
-        return write_start(start, self._location, at, self._say)
+        return write_start(start, self._location, at, self._notify)
 
     def begin(
         self,
@@ -154,18 +154,18 @@ class CheckpointStore:
         )
         # An adopted leader may save blocks of its earlier generation, which is at least that of its chain.
         since = [self.term, *(chain.cursor.generation for chain in chains)]
-        self._upkeep = Upkeep(
+        self._maintenance = Maintenance(
             self._location,
             self._writer,
-            UpkeepPolicy(self._plan.keep, self._plan.compact_after),
+            MaintenancePolicy(self._plan.keep, self._plan.compact_after),
             clock=self._clock,
             restored=None if manifest is None else manifest.at,
             writing_since=min(since),
             on_kept=self._on_kept,
             run_tasks=self._run_tasks,
         )
-        self._upkeep.start()
-        self._resources.callback(self._upkeep.close, _CLOSE_S)
+        self._maintenance.start()
+        self._resources.callback(self._maintenance.close, _CLOSE_S)
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
@@ -191,15 +191,15 @@ class CheckpointStore:
         try:
             manifest = self._writer.commit(written)
         except StoreError as error:
-            self.note_failure(str(error))
+            self.record_failure(str(error))
             self.is_in_doubt = True
             raise
         self._failures_in_a_row, self._error, self.is_in_doubt = 0, None, False
         self._newest = manifest
-        self._upkeep.note(manifest)
+        self._maintenance.record(manifest)
         return manifest
 
-    def note_failure(self, error: str) -> None:
+    def record_failure(self, error: str) -> None:
         self._failures_in_a_row += 1
         self._error = error
 
@@ -218,8 +218,8 @@ class CheckpointStore:
     def saved(self, shard: int) -> Cursor:
         return self._writer.chains[shard].cursor
 
-    def checkpoints(self, asked: str) -> CheckpointStore:
-        del asked
+    def checkpoints(self, requested: str) -> CheckpointStore:
+        del requested
         return self
 
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
@@ -227,11 +227,11 @@ class CheckpointStore:
         with self._reading:
             return self._catalog.chain_without(manifest, damaged)
 
-    def go_on_from(self, manifest: Manifest | None) -> None:
+    def resume_from(self, manifest: Manifest | None) -> None:
         self._newest = manifest
 
     @contextmanager
-    def reading(self) -> Iterator[Catalog]:
+    def reading(self) -> Iterator[CheckpointCatalog]:
         with self._reading:
             yield self._catalog
 
@@ -262,14 +262,14 @@ class CheckpointStore:
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
         """Delete what the retention policy does not keep, in this thread. Raises StoreError, CorruptFileError."""
-        return self._upkeep.prune_now(dry_run=dry_run)
+        return self._maintenance.prune_now(dry_run=dry_run)
 
-    def upkeep_held(self) -> AbstractContextManager[None]:
+    def maintenance_held(self) -> AbstractContextManager[None]:
         """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""
-        return self._upkeep.paused()
+        return self._maintenance.paused()
 
     def status(self) -> StoreStatus:
-        newest, stored, silence = self._newest, self._upkeep.stored, self._silence()
+        newest, stored, silence = self._newest, self._maintenance.stored, self._silence()
         return StoreStatus(
             url=self.url,
             state="failing" if self._failures_in_a_row > 1 or silence else "ok",
@@ -277,15 +277,15 @@ class CheckpointStore:
             committed_us=None if newest is None else newest.created_us,
             checkpoints=stored.checkpoints,
             stored_bytes=stored.bytes,
-            compacting=self._upkeep.compacting,
-            last_error=silence or self._error or self._upkeep.error,
+            compacting=self._maintenance.compacting,
+            last_error=silence or self._error or self._maintenance.error,
         )
 
     def _silence(self) -> str | None:
         """Return an error message if a store call has been in flight for too long."""
         now_s = self._clock.monotonic_s()
         silent_s = now_s - min([now_s, *self._waits])
-        if silent_s <= _PATIENCE_S:
+        if silent_s <= _TIMEOUT_S:
             return None
         return (
             f"store {printable_url(self.url)} has not responded for {silent_s:.0f} s; check that it is "
@@ -306,4 +306,4 @@ class CheckpointStore:
         try:
             self._lease.release()
         except StoreUnavailableError as error:
-            self._say(f"{error}; the store's lease is released when this process exits")
+            self._notify(f"{error}; the store's lease is released when this process exits")

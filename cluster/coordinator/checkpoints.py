@@ -15,9 +15,9 @@ from trilith.base.errors import (
     StaleTermError,
     StoreError,
 )
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import beat_s, is_slowed
 from trilith.cluster.coordinator.stream_state import state_in
-from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ingest.sources.passes import name_in_source
 from trilith.ps.store.writer import WrittenEpoch
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.leaders import ShardLeader
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.block.block import Block
     from trilith.ps.server.port import SavedBlock
     from trilith.ps.store.manifest import Manifest, Skips
@@ -40,9 +40,9 @@ _SAVE_S = 120.0
 # How long a checkpoint waits for the workers to report their metrics for it.
 _COUNTED_S = 2.0
 # Number and length of the waits for in-process workers to pause. A batch may be large.
-_STOP_LOOKS, _STOP_LOOK_S = 200, 0.05
+_STOP_LOOKS, _STOP_POLL_S = 200, 0.05
 # How often a caller that waits for another checkpoint reports the wait.
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 @dataclass(slots=True)
@@ -70,7 +70,10 @@ class Checkpoints:
     """
 
     def __init__(
-        self, job: Job, suspect: Callable[[int], None], restore: Callable[[int], None]
+        self,
+        job: CoordinatorContext,
+        suspect: Callable[[int], None],
+        restore: Callable[[int], None],
     ) -> None:
         self._job = job
         self._suspect = suspect
@@ -90,12 +93,12 @@ class Checkpoints:
         return self._job.store.checkpoints("a checkpoint")
 
     @contextmanager
-    def alone(self, asked: Waiting = NOBODY) -> Iterator[None]:
+    def alone(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
         """Hold the checkpoint lock, waiting for a checkpoint in flight. Raises OperationCancelledError."""
-        while not self._committing.acquire(timeout=_LOOK_S):
-            asked.waits_for("the current checkpoint to be saved")
+        while not self._committing.acquire(timeout=_POLL_S):
+            requested.waits_for("the current checkpoint to be saved")
         try:
-            asked.goes_on()
+            requested.goes_on()
             yield
         finally:
             self._committing.release()
@@ -113,7 +116,7 @@ class Checkpoints:
         *,
         whole: bool = False,
         is_wanted: Callable[[], bool] = lambda: True,
-        asked: Waiting = NOBODY,
+        requested: WaitReporter = NO_REPORTER,
     ) -> Manifest | None:
         """Commit a checkpoint of the updates since the last one.
 
@@ -126,8 +129,8 @@ class Checkpoints:
         `whole`. Returns None if nothing changed, or if `is_wanted` is false after step 3. Raises FencedError,
         StaleTermError, StoreError, OperationCancelledError and, if `whole`, the shard servers' errors.
         """
-        with self.alone(asked), self._store.attempt():
-            saved = self._saved(whole=whole, asked=asked)
+        with self.alone(requested), self._store.attempt():
+            saved = self._saved(whole=whole, requested=requested)
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
             counted = self._counted_in(saved)
@@ -141,14 +144,14 @@ class Checkpoints:
         *,
         worker: bytes | None = None,
         skips: Skips | None = None,
-        asked: Waiting = NOBODY,
+        requested: WaitReporter = NO_REPORTER,
     ) -> Manifest:
         """Commit a checkpoint of all shards, even if nothing changed. See commit().
 
         `worker` and `skips` override the encoded worker state and the skip ranges.
         """
-        with self.alone(asked):
-            saved, job = self._saved(whole=True, asked=asked), self._job
+        with self.alone(requested):
+            saved, job = self._saved(whole=True, requested=requested), self._job
             worker = self._counted_in(saved) if worker is None else worker
             self._drop_replaced(saved, whole=True)
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
@@ -168,15 +171,17 @@ class Checkpoints:
             if known is not None and state is not None and known.positions != state.positions:
                 self.commit_chains()
 
-    def _saved(self, *, whole: bool, asked: Waiting) -> _Saved:
+    def _saved(self, *, whole: bool, requested: WaitReporter) -> _Saved:
         job = self._job
         with self._alone_sealing():
             epoch, is_cut, counted = job.epochs.next(), False, None
             if job.fleet.stops_at_checkpoints:
                 is_cut, counted = self._cut_between_batches(epoch)
-            saved = self._seal("seal a checkpoint", _SEAL_S, epoch, whole=whole, asked=asked)  # 1
+            saved = self._seal(
+                "seal a checkpoint", _SEAL_S, epoch, whole=whole, requested=requested
+            )  # 1
         saved.is_cut, saved.counted = is_cut, counted
-        self._save(saved, whole=whole, asked=asked)  # 2
+        self._save(saved, whole=whole, requested=requested)  # 2
         return saved
 
     def _alone_sealing(self) -> AbstractContextManager[object]:
@@ -195,7 +200,7 @@ class Checkpoints:
         job.fleet.nudge()
         try:
             for _ in range(_STOP_LOOKS):
-                if job.members.wait_for(self._have_stopped, _STOP_LOOK_S):
+                if job.members.wait_for(self._have_stopped, _STOP_POLL_S):
                     break
             else:
                 return False, None
@@ -203,7 +208,7 @@ class Checkpoints:
             job.fanout.each(
                 "cut",
                 job.leaders.all(),
-                lambda _, one: one.seat.port.cut(job.term, epoch, now_us),
+                lambda _, one: one.instance.port.cut(job.term, epoch, now_us),
                 _SEAL_S,
             )
             return True, job.members.merged()
@@ -218,7 +223,7 @@ class Checkpoints:
             process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
             if process is not None and (
                 heartbeat is None
-                or (heartbeat.process, heartbeat.answered) != (process, self._state_request)
+                or (heartbeat.process, heartbeat.responded) != (process, self._state_request)
             ):
                 return False
         return True
@@ -250,7 +255,7 @@ class Checkpoints:
         epoch: int,
         *,
         whole: bool = False,
-        asked: Waiting = NOBODY,
+        requested: WaitReporter = NO_REPORTER,
     ) -> _Saved:
         """Seal this epoch, which may be cut already, on every shard that has a leader."""
         job, now_us = self._job, self._job.clock.now_us()
@@ -259,25 +264,29 @@ class Checkpoints:
         if whole and len(led) < job.shards:
             raise ShardUnavailableError("a shard", "it is being replaced")
         answers = job.fanout.each(
-            what, led, lambda _, one: one.seat.port.seal(job.term, epoch, now_us), deadline_s, asked
+            what,
+            led,
+            lambda _, one: one.instance.port.seal(job.term, epoch, now_us),
+            deadline_s,
+            requested,
         )
         for cursor in answers.results.values():
-            job.epochs.note(cursor.epoch)
+            job.epochs.record(cursor.epoch)
         self._handle(answers.errors)
         if whole:
             answers.raise_first()
         return _Saved(epoch, {shard: led[shard] for shard in answers.results})
 
-    def _save(self, saved: _Saved, *, whole: bool, asked: Waiting) -> None:
+    def _save(self, saved: _Saved, *, whole: bool, requested: WaitReporter) -> None:
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
         upto = saved.at if saved.is_cut else None
         answers = job.saving.each(
             "save",
             saved.led,
-            lambda shard, one: one.seat.port.save(job.term, after[shard], upto),
+            lambda shard, one: one.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
-            asked,
+            requested,
         )
         self._handle(answers.errors)
         if whole:
@@ -304,20 +313,20 @@ class Checkpoints:
                 case StaleTermError():
                     raise error
                 case BlockGapError():
-                    self._job.say(f"restoring shard {shard} from the checkpoint store: {error}")
+                    self._job.notify(f"restoring shard {shard} from the checkpoint store: {error}")
                     self._restore(shard)
                 case ShardUnavailableError() | NotLeadingError():
                     self._suspect(shard)
                 case StoreError():
-                    self._store.note_failure(str(error))
-                    self._tell(shard, error)
+                    self._store.record_failure(str(error))
+                    self._report(shard, error)
                 case _:
-                    self._tell(shard, error)
+                    self._report(shard, error)
 
-    def _tell(self, shard: int, error: PsError) -> None:
+    def _report(self, shard: int, error: PsError) -> None:
         if self._last_errors.get(shard) != str(error):
             self._last_errors[shard] = str(error)
-            self._job.say(f"shard {shard} was not saved: {error}")
+            self._job.notify(f"shard {shard} was not saved: {error}")
 
     @property
     def is_cutting(self) -> bool:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Member(Protocol):
+class ProcessIdentity(Protocol):
     """The self-description of a shard server, worker or replica."""
 
     @property
@@ -33,30 +33,30 @@ class Member(Protocol):
 class Compatibility:
     """A check that every process has the job's code fingerprint. Thread-safe."""
 
-    def __init__(self, fingerprint: str, say: Callable[[str], None]) -> None:
+    def __init__(self, fingerprint: str, notify: Callable[[str], None]) -> None:
         self._fingerprint = fingerprint
-        self._say = say
+        self._notify = notify
         self._changing = threading.Lock()
-        self._refused: dict[str, tuple[str, CodeMismatchError]] = {}
+        self._rejected: dict[str, tuple[str, CodeMismatchError]] = {}
 
-    def admits(self, where: str, member: Member) -> bool:
+    def admits(self, where: str, member: ProcessIdentity) -> bool:
         """Return whether a process may be used, and remember a rejection under the name `where`."""
         if member.fingerprint == self._fingerprint:
             with self._changing:
-                self._refused.pop(where, None)
+                self._rejected.pop(where, None)
             return True
         error = CodeMismatchError(where, member.node, self._fingerprint, member.fingerprint)
         with self._changing:
-            known = self._refused.get(where)
-            self._refused[where] = (member.process, error)
+            known = self._rejected.get(where)
+            self._rejected[where] = (member.process, error)
         if known is None or known[0] != member.process:
-            self._say(str(error))
+            self._notify(str(error))
         return False
 
     def allows_worker(self, worker: int) -> bool:
-        return self.refusal(f"worker {worker}") is None
+        return self.rejection(f"worker {worker}") is None
 
-    def refusal(self, where: str) -> CodeMismatchError | None:
+    def rejection(self, where: str) -> CodeMismatchError | None:
         """Return why the named process was rejected, or None."""
-        found = self._refused.get(where)
+        found = self._rejected.get(where)
         return None if found is None else found[1]

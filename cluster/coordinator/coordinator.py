@@ -12,31 +12,35 @@ from trilith.base.units import Routine
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.compatibility import Compatibility
-from trilith.cluster.coordinator.fanout import Fanout
-from trilith.cluster.coordinator.heartbeats import Heartbeats
-from trilith.cluster.coordinator.history import HistorySwitch
-from trilith.cluster.coordinator.job import (
+from trilith.cluster.coordinator.context import (
     Barrier,
+    CoordinatorContext,
     EpochSequence,
-    Job,
     Lifecycle,
     Publishing,
     ShardLayout,
 )
+from trilith.cluster.coordinator.fanout import Fanout
+from trilith.cluster.coordinator.heartbeats import Heartbeats
+from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leaders import Leaders
 from trilith.cluster.coordinator.leadership import Leadership
 from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.model_choice import ModelChoice
+from trilith.cluster.coordinator.operation_tracker import Operations
 from trilith.cluster.coordinator.ownership import Ownership, Partitions
 from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover, with_pinned_encoders
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stream_state import begun_afresh, state_in, uneven_partitions
+from trilith.cluster.coordinator.stream_state import (
+    reset_metrics_notes,
+    state_in,
+    uneven_partitions,
+)
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
-from trilith.cluster.coordinator.under_way import Operations
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
@@ -73,8 +77,8 @@ class Coordinator:
         fleet: Fleet,
         *,
         clock: Clock,
-        say: Callable[[str], None],
-        go_on_from: ResumeSpec | None = None,
+        notify: Callable[[str], None],
+        resume_from: ResumeSpec | None = None,
         successor: bool = False,
         is_replaced: bool = False,
         is_current: Callable[[], bool] | None = None,
@@ -86,7 +90,7 @@ class Coordinator:
         3. Commit that checkpoint as the newest, unless it already is.
 
         A crash between steps leaves at most unreferenced base snapshots. `plan.source` must be open.
-        go_on_from: Applies only to a fresh start. is_current: See ps.store.lease.acquire_lease.
+        resume_from: Applies only to a fresh start. is_current: See ps.store.lease.acquire_lease.
         is_replaced: Whether another coordinator is started if this one dies.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
@@ -95,13 +99,13 @@ class Coordinator:
         recovery = Recovery(plan.shards)
         changes: tuple[str, ...] = ()
         start: WarmStart | None = None
-        partitions = self._partitions = Partitions(plan.source, say)
+        partitions = self._partitions = Partitions(plan.source, notify)
         if plan.store is not None:
             store = CheckpointStore(  # 1
                 plan.name,
                 plan.store,
                 clock=clock,
-                say=say,
+                notify=notify,
                 successor=successor,
                 is_current=is_current,
                 is_replaced=is_replaced,
@@ -109,7 +113,7 @@ class Coordinator:
                 run_tasks=fleet.run_store_tasks,
             )
             try:
-                wanted = go_on_from or ResumeSpec()
+                wanted = resume_from or ResumeSpec()
                 with store.reading() as catalog:
                     fitted = fit_plan(plan, catalog, ResumeSpec() if successor else wanted)
                 plan, changes, start = (
@@ -123,8 +127,8 @@ class Coordinator:
                 raise
         self.plan = plan
         members = Members(clock)
-        compatibility = Compatibility(code_fingerprint(), say)
-        self.job = Job(
+        compatibility = Compatibility(code_fingerprint(), notify)
+        self.job = CoordinatorContext(
             plan=plan,
             fleet=fleet,
             store=store,
@@ -146,10 +150,10 @@ class Coordinator:
             # others.
             saving=Fanout("save", run_behind_training if fleet.stops_at_checkpoints else None),
             clock=clock,
-            say=say,
+            notify=notify,
             layout=ShardLayout(recovery.specs),
             publishing=Publishing(),
-            lifecycle=Lifecycle(say),
+            lifecycle=Lifecycle(notify),
         )
         self.models = ModelChoice(self.job)
         self.leadership = Leadership(self.job)
@@ -160,7 +164,7 @@ class Coordinator:
             suspect=lambda shard: self.supervisor.suspect([shard]),
             restore=lambda shard: self.leadership.ensure(shard, may_keep=False),
         )
-        self.operations = Operations(clock, say)
+        self.operations = Operations(clock, notify)
         self._is_new, self._is_successor = recovery.is_new, successor
         self._heartbeats = Heartbeats(self.job, self.supervisor, self.checkpoints, self.models)
         self._threads: list[threading.Thread] = []
@@ -169,13 +173,13 @@ class Coordinator:
         try:
             if recovery.manifest is not None:
                 if start is None:
-                    self._take_up(recovery.manifest, (go_on_from or ResumeSpec()).reset)
+                    self._take_up(recovery.manifest, (resume_from or ResumeSpec()).reset)
                 for line in () if successor else changes:
-                    say(line)
+                    notify(line)
             partitions.check()
             if plan.data_notes is not None and not successor:
-                for note in plan.data_notes(plan.source):
-                    say(note)
+                for record in plan.data_notes(plan.source):
+                    notify(record)
             if self._is_new:
                 store.draw()  # base snapshots may have been written at the previous generation
                 self.checkpoints.commit_chains()  # 3
@@ -212,7 +216,7 @@ class Coordinator:
         }
         if self.plan.store is not None:
             threads |= {"commit": self.schedule.commit, "lease": self.schedule.renew}
-        has_standbys = any(len(job.fleet.seats(shard)) > 1 for shard in range(job.shards))
+        has_standbys = any(len(job.fleet.instances(shard)) > 1 for shard in range(job.shards))
         if self.plan.store is None or job.fleet.replicas or has_standbys:
             # Otherwise only checkpoints need epochs, and they seal their own.
             threads["seal"] = self.schedule.seal
@@ -247,10 +251,10 @@ class Coordinator:
             return
         missing = [shard for shard in range(job.shards) if job.leaders.of(shard) is None]
         for shard in missing:
-            for seat in job.fleet.seats(shard):
-                refusal = job.compatibility.refusal(seat.name)
-                if refusal is not None:
-                    raise refusal
+            for instance in job.fleet.instances(shard):
+                rejection = job.compatibility.rejection(instance.name)
+                if rejection is not None:
+                    raise rejection
         why = "; ".join(self.leadership.errors.get(shard, f"shard {shard}") for shard in missing)
         raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
 
@@ -299,10 +303,10 @@ class Coordinator:
             self._close()
             return job.store.newest
         try:
-            if self._training.is_in_vain:
+            if self._training.has_unusable_data:
                 return job.store.newest
-            with self.operations.last("stop") as asked:
-                self._last.commit(asked, to_end=to_end)  # 1
+            with self.operations.last("stop") as requested:
+                self._last.commit(requested, to_end=to_end)  # 1
         finally:
             self._heartbeats.end()  # 2
             job.fleet.nudge()
@@ -319,7 +323,7 @@ class Coordinator:
         """Stop as if the process had died: save nothing and keep the lease. Wait `join_s` for each thread."""
         self._end_threads(join_s)
         if self.plan.store is not None:
-            self.job.store.checkpoints("ending").upkeep.close(join_s)
+            self.job.store.checkpoints("ending").maintenance.close(join_s)
 
     def _take_up(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
         """Restore the stream positions, skip ranges and worker state of a checkpoint."""
@@ -328,18 +332,18 @@ class Coordinator:
         state = state_in(manifest)
         job.members.reset(state, job.term)
         job.ownership.skips = dict(manifest.skips)
-        job.ownership.note_positions(manifest.positions)
+        job.ownership.record_positions(manifest.positions)
         self._partitions.uneven = uneven_partitions(manifest)
         where = f"epoch {manifest.at.epoch}"
         url = job.store.checkpoints("resuming").url
         if self._is_successor:
-            job.say(Routine(f"took over at {where} from {url}"))
+            job.notify(Routine(f"took over at {where} from {url}"))
             return
         examples = 0 if state is None else state.examples
         without = f", and reset {', '.join(reset)}" if reset else ""
-        job.say(Routine(f"resumed at {where}, {examples:,} examples, from {url}{without}"))
-        for what in begun_afresh(state, self.plan.train.metrics):
-            job.say(f"reset on resume: {what}")
+        job.notify(Routine(f"resumed at {where}, {examples:,} examples, from {url}{without}"))
+        for what in reset_metrics_notes(state, self.plan.train.metrics):
+            job.notify(f"reset on resume: {what}")
 
     def _go_on_from_older(self, damaged: set[str]) -> None:
         """Resume from a checkpoint that needs none of the damaged files. Raises NoCheckpointError, StoreError."""
@@ -349,9 +353,9 @@ class Coordinator:
             recovery = recover(
                 self.plan, store, ResumeSpec(), successor=self._is_successor, damaged=damaged
             )
-            job.epochs.note(recovery.newest)
+            job.epochs.record(recovery.newest)
             store.begin_chains(recovery.chains)
-            store.go_on_from(recovery.manifest)
+            store.resume_from(recovery.manifest)
             if recovery.manifest is not None:
                 self._take_up(recovery.manifest)
             store.draw()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.coordinator.fleet import ShardSeat
+    from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Candidate:
     """A shard instance and the status that its process reported."""
 
-    seat: ShardSeat
+    instance: ShardInstance
     status: ShardServerStatus
 
 
@@ -52,14 +52,14 @@ def elect(
         return Election("adopt" if best.status.role == "leading" else "promote", best)
     # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
-        found or candidates, key=lambda one: (one.status.role != "empty", one.seat.name)
+        found or candidates, key=lambda one: (one.status.role != "empty", one.instance.name)
     )
     return Election("restore", ranked[0]) if ranked else None
 
 
 def _rank(one: Candidate) -> tuple[bool, tuple[int, int], str]:
     """Rank a current leader highest, then the most advanced cursor."""
-    return one.status.role == "leading", _age(one.status.cursor), one.seat.name
+    return one.status.role == "leading", _age(one.status.cursor), one.instance.name
 
 
 def _stands(one: Candidate, shard: int, shards: int, saved: Cursor) -> bool:

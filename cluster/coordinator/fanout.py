@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from trilith.base.errors import PsError, ShardUnavailableError
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Mapping
     from concurrent.futures import Future
 
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
 
 
 class Callee(Protocol):
@@ -39,11 +39,11 @@ R = TypeVar("R")
 # The maximum number of threads, which start on demand. Further calls are queued.
 _AT_ONCE = 256
 # How often to check that the processes that have not responded are still alive.
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Answers(Generic[K, R]):
+class FanoutResults(Generic[K, R]):
     """The results and errors of parallel calls, by key."""
 
     results: dict[K, R] = field(default_factory=dict)
@@ -72,23 +72,23 @@ class Fanout:
         of: Mapping[K, T],
         do: Callable[[K, T], R],
         deadline_s: float,
-        asked: Waiting = NOBODY,
-    ) -> Answers[K, R]:
+        requested: WaitReporter = NO_REPORTER,
+    ) -> FanoutResults[K, R]:
         """Call `do(key, value)` for all entries concurrently, and collect the results and PsErrors.
 
         A call counts as ShardUnavailableError if it misses the deadline, its process dies, or the fanout is
         closed. Such a call keeps running, and until it ends, later calls with the same `what` to the same
         process fail at once, so that a hanging process cannot use up the threads.
 
-        asked: Receives progress, and may raise OperationCancelledError.
+        requested: Receives progress, and may raise OperationCancelledError.
         """
-        answers: Answers[K, R] = Answers()
+        answers: FanoutResults[K, R] = FanoutResults()
         futures: dict[K, Future[R]] = {}
-        changed, under_way = threading.Condition(), set[K]()
+        changed, in_flight = threading.Condition(), set[K]()
 
         def end(key: K) -> None:
             with changed:
-                under_way.discard(key)
+                in_flight.discard(key)
                 changed.notify_all()
 
         calls = {key: (what, key, value.process) for key, value in of.items()}
@@ -99,7 +99,7 @@ class Fanout:
             if calls[key] in overdue:
                 answers.errors[key] = _late(what, key, "an earlier call is still unanswered")
                 continue
-            under_way.add(key)
+            in_flight.add(key)
             try:
                 futures[key] = self._pool.submit(do, key, value)
             except RuntimeError:  # the pool is closed
@@ -111,15 +111,15 @@ class Fanout:
             # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
             left_s = deadline_s
             try:
-                while left_s > 0 and any(of[key].is_up for key in under_way):
-                    if not changed.wait_for(lambda: not under_way, min(left_s, _LOOK_S)):
-                        asked.waits_for(f"{_called(min(under_way, key=str))} to {what}")
-                    left_s -= _LOOK_S
+                while left_s > 0 and any(of[key].is_up for key in in_flight):
+                    if not changed.wait_for(lambda: not in_flight, min(left_s, _POLL_S)):
+                        requested.waits_for(f"{_called(min(in_flight, key=str))} to {what}")
+                    left_s -= _POLL_S
             finally:
-                late = set(under_way)
+                late = set(in_flight)
                 with self._changing:
                     self._overdue.update({calls[key]: futures[key] for key in late})
-        asked.goes_on()
+        requested.goes_on()
         for key, future in futures.items():
             if key in late:
                 why = (

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
     from trilith.ps.store.tasks import RunTasks
 
 
-class ShardSeat(Protocol):
+class ShardInstance(Protocol):
     """A shard instance: a named slot for one leader or standby process, which the fleet restarts in place."""
 
     @property
@@ -39,11 +39,11 @@ class ShardSeat(Protocol):
 class Fleet(Protocol):
     """All processes of a job. An implementation restarts failed processes by itself."""
 
-    def seats(self, shard: int) -> Sequence[ShardSeat]:
+    def instances(self, shard: int) -> Sequence[ShardInstance]:
         """Return a shard's interchangeable instances (one, plus one per standby), or none if it is retired or new."""
         ...
 
-    def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
+    def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         """Add instances until there are enough for `shards` shards. Extra instances stay until retire().
 
         May return before the processes are up. Raises JobBusyError if there is no capacity within the
@@ -51,7 +51,7 @@ class Fleet(Protocol):
         """
         ...
 
-    def room_for(self, shards: int) -> str | None:
+    def capacity_for(self, shards: int) -> str | None:
         """Describe whether resize() would have to wait for capacity, or return None if it needs none.
 
         Raises JobBusyError if the capacity is known to be unobtainable.

@@ -13,7 +13,7 @@ from trilith.worker.heartbeat import DesiredWorkerState
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoints import Checkpoints
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.model_choice import ModelChoice
     from trilith.cluster.coordinator.supervisor import Supervisor
     from trilith.serving.heartbeat import ReplicaHeartbeat
@@ -24,7 +24,11 @@ class Heartbeats:
     """The heartbeat handler. A process that misses a response keeps its last desired state. Thread-safe."""
 
     def __init__(
-        self, job: Job, supervisor: Supervisor, checkpoints: Checkpoints, models: ModelChoice
+        self,
+        job: CoordinatorContext,
+        supervisor: Supervisor,
+        checkpoints: Checkpoints,
+        models: ModelChoice,
     ) -> None:
         self.ending = False
         self._job = job
@@ -46,7 +50,7 @@ class Heartbeats:
         if not is_current or not job.compatibility.admits(f"worker {heartbeat.worker}", heartbeat):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
         before = job.members.worker(heartbeat.worker)
-        job.members.note(heartbeat)
+        job.members.record(heartbeat)
         if heartbeat.suspects:
             self._supervisor.suspect(s for s in heartbeat.suspects if job.leaders.of(s) is not None)
         if before is None or before.process != heartbeat.process:
@@ -76,13 +80,13 @@ class Heartbeats:
             # Without leaders to follow, the replica never becomes ready.
             empty = RoutingTable(routing_table.version, (None,) * routing_table.shards)
             return DesiredReplicaState(empty, stop=self.ending)
-        job.members.note_replica(heartbeat)
+        job.members.record_replica(heartbeat)
         return DesiredReplicaState(
             routing_table,
             publishing=job.publishing.is_on,
             stop=self.ending,
             rows_at=rows_at(job.members.replicas(HEARD_WITHIN_S)) if heartbeat.part else {},
-            models=self._models.told(heartbeat.models),
+            models=self._models.reported(heartbeat.models),
             checkpoint=None if job.publishing.hold is None else job.publishing.hold.checkpoint,
         )
 

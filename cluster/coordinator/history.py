@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     import threading
 
     from trilith.cluster.coordinator.checkpoints import Checkpoints
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.training_state import TrainingState
     from trilith.ingest.sources.staged import StagedSource
 
 logger = logging.getLogger(__name__)
 
 # How often to check whether the history is finished. A worker's heartbeat triggers a check at once.
-_LOOK_S = 1.0
+_POLL_S = 1.0
 # The delay before retrying a failed switch.
 _AGAIN_S = 0.2
 
@@ -68,7 +68,7 @@ class HistorySwitch:
 
     def __init__(
         self,
-        job: Job,
+        job: CoordinatorContext,
         source: StagedSource,
         checkpoints: Checkpoints,
         training: TrainingState,
@@ -82,19 +82,19 @@ class HistorySwitch:
         self._first_us: int | None = None
         # The first known progress and its time, for estimating the speed.
         self._began: tuple[float, float] | None = None
-        self._told: str | None = None
+        self._reported: str | None = None
 
     def run(self) -> None:
         """Wait for the history to finish and then switch, until the coordinator stops. Runs in its own thread."""
         job, has_looked = self._job, False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
-                job.lifecycle.stopped.wait(_LOOK_S)
+                job.lifecycle.stopped.wait(_POLL_S)
                 continue
             if not has_looked:
                 has_looked = True
                 self._find_first()
-            has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _LOOK_S)  # 1
+            has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)  # 1
             if has_read_all and not self.step():
                 job.lifecycle.stopped.wait(_AGAIN_S)
 
@@ -111,14 +111,16 @@ class HistorySwitch:
             job.ownership.revoke(job.ownership.skips, job.members.merged(), stage="live")  # 5
         except (PsError, SourceError) as error:
             is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
-            if not is_replaced and str(error) != self._told:
-                self._told = str(error)
-                job.say(f"the history is finished, but the live stream cannot start yet: {error}")
+            if not is_replaced and str(error) != self._reported:
+                self._reported = str(error)
+                job.notify(
+                    f"the history is finished, but the live stream cannot start yet: {error}"
+                )
             return False
         finally:
             self._operating.release()
         job.lifecycle.woken.set()
-        job.say("the history is finished; continuing with the live stream")
+        job.notify("the history is finished; continuing with the live stream")
         return True
 
     def _is_saved(self) -> bool:
@@ -168,7 +170,7 @@ class HistorySwitch:
             logger.info("%s: cannot estimate how long the history takes", error)
             return
         if live_us is not None and live_us > source.until_us:
-            self._job.say(
+            self._job.notify(
                 f"history ends at {instant(source.until_us)}, but the live stream's oldest event is "
                 f"from {instant(live_us)} (UTC); events in between are not trained on"
             )

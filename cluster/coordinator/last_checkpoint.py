@@ -11,15 +11,15 @@ from trilith.base.errors import (
     PsError,
     ShardUnavailableError,
 )
-from trilith.cluster.coordinator.barrier import standstill
+from trilith.cluster.coordinator.barrier import paused_workers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.cluster.coordinator.checkpoints import Checkpoints
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.coordinator.training_state import TrainingState
-    from trilith.cluster.coordinator.under_way import Waiting
 
 # How long to wait for workers to pause.
 _BARRIER_S = 20.0
@@ -39,7 +39,7 @@ class LastCheckpoint:
 
     def __init__(
         self,
-        job: Job,
+        job: CoordinatorContext,
         checkpoints: Checkpoints,
         training: TrainingState,
         end_workers: Callable[[], None],
@@ -50,7 +50,7 @@ class LastCheckpoint:
         self._checkpoints = checkpoints
         self._training = training
 
-    def commit(self, asked: Waiting, *, to_end: bool) -> None:
+    def commit(self, requested: WaitReporter, *, to_end: bool) -> None:
         """Save all shards at one position of the stream, or else save what there is.
 
         1. if the stream has been read to its end, note which leaders hold it
@@ -67,8 +67,8 @@ class LastCheckpoint:
         try:
             for _ in range(_ATTEMPTS):
                 if finished != job.leaders.routing_table.version:  # 1
-                    finished = self._await_finished(by_s, asked)
-                with standstill(job, "stopping", _BARRIER_S, asked):  # 2
+                    finished = self._await_finished(by_s, requested)
+                with paused_workers(job, "stopping", _BARRIER_S, requested):  # 2
                     if not self._save(whole=True):  # 3
                         continue
                     self.holds_all = (  # 4
@@ -79,12 +79,12 @@ class LastCheckpoint:
                         self._end_workers()
                         return
         except JobBusyError as error:
-            job.say(f"{error}; saving the current state")
+            job.notify(f"{error}; saving the current state")
         self._save(whole=False)
 
-    def _await_finished(self, by_s: float, asked: Waiting) -> tuple[int, int] | None:
+    def _await_finished(self, by_s: float, requested: WaitReporter) -> tuple[int, int] | None:
         while (finished := self._training.finished_version) is None and not self._is_over(by_s):
-            asked.waits_for("workers to train a replaced shard to the end of the stream")
+            requested.waits_for("workers to train a replaced shard to the end of the stream")
             self._job.members.wait_for_heartbeat(_PAUSE_S)
         return finished
 

@@ -11,26 +11,26 @@ from trilith.ps.routing_table import Leader, RoutingTable
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from trilith.cluster.coordinator.fleet import ShardSeat
+    from trilith.cluster.coordinator.fleet import ShardInstance
 
 
 @dataclass(frozen=True, slots=True)
-class Occupant:
+class InstanceProcess:
     """A shard instance and the process that it had when it was checked."""
 
-    seat: ShardSeat
+    instance: ShardInstance
     process: str | None
 
     @property
     def is_up(self) -> bool:
         """Whether that same process is still believed to be alive."""
-        return self.seat.process == self.process
+        return self.instance.process == self.process
 
 
-def occupants(seats: Iterable[ShardSeat]) -> dict[str, Occupant]:
+def live_processes(instances: Iterable[ShardInstance]) -> dict[str, InstanceProcess]:
     """Return the instances that have a live process, by name."""
-    found = (Occupant(seat, seat.process) for seat in seats)
-    return {one.seat.name: one for one in found if one.process is not None}
+    found = (InstanceProcess(instance, instance.process) for instance in instances)
+    return {one.instance.name: one for one in found if one.process is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +38,13 @@ class ShardLeader:
     """A shard's leader: its routing entry, its instance, and the process that was told to lead."""
 
     leader: Leader
-    seat: ShardSeat
+    instance: ShardInstance
     process: str
 
     @property
     def is_up(self) -> bool:
         """Whether that same process is still believed to be alive."""
-        return self.seat.process == self.process
+        return self.instance.process == self.process
 
 
 class Leaders:

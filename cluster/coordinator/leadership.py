@@ -15,19 +15,19 @@ from trilith.base.errors import (
     ShardUnavailableError,
     SpecError,
 )
+from trilith.cluster.coordinator.context import without_worker_state
 from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
-from trilith.cluster.coordinator.job import without_worker_state
-from trilith.cluster.coordinator.leaders import ShardLeader, occupants
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.leaders import ShardLeader, live_processes
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.routing_table import Leader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.election import Election
-    from trilith.cluster.coordinator.fleet import ShardSeat
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.fleet import ShardInstance
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus
     from trilith.ps.shard_spec import ShardSpec
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 HELLO_S = 5.0
 _FIRST_RETRY_S = 0.05
 _MOST_RETRY_S = 1.0
-_LOOK_S = 0.1
+_POLL_S = 0.1
 # The maximum number of concurrent restores. Each blocks one thread.
 _AT_ONCE = 256
 
@@ -45,7 +45,7 @@ _AT_ONCE = 256
 class Leadership:
     """Background elections, each in its own thread until its shard has a leader. Thread-safe."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
         self._changed = threading.Condition()
@@ -87,21 +87,21 @@ class Leadership:
         return self._suspended > 0
 
     @contextmanager
-    def suspended(self, timeout_s: float, asked: Waiting = NOBODY) -> Iterator[None]:
+    def suspended(self, timeout_s: float, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
         """Suspend elections, after waiting for running attempts. Raises JobBusyError, OperationCancelledError."""
         by_s = self._job.clock.monotonic_s() + timeout_s
         with self._changed:
             self._suspended += 1
         try:
             with self._changed:
-                while not self._changed.wait_for(lambda: self._busy == 0, _LOOK_S):
+                while not self._changed.wait_for(lambda: self._busy == 0, _POLL_S):
                     if self._job.clock.monotonic_s() >= by_s:
                         raise JobBusyError(
                             f"replacing a shard has taken more than {timeout_s:g} s; check the job's "
                             "status, and try again when all shards are up"
                         )
-                    asked.waits_for("a shard to be replaced")
-            asked.goes_on()
+                    requested.waits_for("a shard to be replaced")
+            requested.goes_on()
             yield
         finally:
             with self._changed:
@@ -117,32 +117,34 @@ class Leadership:
     def candidates(self, shard: int, avoid: str | None = None) -> list[Candidate]:
         """Return a shard's responsive, compatible processes. `avoid` is called only if no other responds."""
         job = self._job
-        there = occupants(job.fleet.seats(shard))
+        there = live_processes(job.fleet.instances(shard))
         others = {name: one for name, one in there.items() if one.process != avoid}
-        for asked in (others, there) if len(others) < len(there) else (there,):
-            said = job.fanout.each("hello", asked, lambda _, one: one.seat.port.hello(), HELLO_S)
+        for requested in (others, there) if len(others) < len(there) else (there,):
+            said = job.fanout.each(
+                "hello", requested, lambda _, one: one.instance.port.hello(), HELLO_S
+            )
             if said.results:
                 break
-        found = [Candidate(there[name].seat, status) for name, status in said.results.items()]
+        found = [Candidate(there[name].instance, status) for name, status in said.results.items()]
         # A fleet may not have noticed yet that a process has been replaced, or that it is gone.
-        current = [one for one in found if one.seat.process == one.status.process]
+        current = [one for one in found if one.instance.process == one.status.process]
         for one in current:
-            job.note(one.status)
-        return [one for one in current if self.admits(one.seat, one.status)]
+            job.record(one.status)
+        return [one for one in current if self.admits(one.instance, one.status)]
 
-    def admits(self, seat: ShardSeat, status: ShardServerStatus) -> bool:
+    def admits(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
         """Return whether a process runs the job's code."""
-        return self._job.compatibility.admits(seat.name, status)
+        return self._job.compatibility.admits(instance.name, status)
 
     def restore(
-        self, seat: ShardSeat, spec: ShardSpec, shards: int, manifest: Manifest | None
+        self, instance: ShardInstance, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
         """Restore a shard into an instance, avoiding damaged files. Raises StoreError, ShardUnavailableError."""
         job, damaged = self._job, set[str]()
         while True:
             try:
                 sent = None if manifest is None else without_worker_state(manifest)
-                return seat.port.restore(job.term, spec, shards, sent)
+                return instance.port.restore(job.term, spec, shards, sent)
             except (CorruptFileError, FileMissingError) as error:
                 way = None
                 if manifest is not None:
@@ -152,7 +154,7 @@ class Leadership:
                     self.damaged |= damaged
                     job.leaders.notify()
                     raise
-                job.say(f"shard {spec.shard}: {error}; restoring without it")
+                job.notify(f"shard {spec.shard}: {error}; restoring without it")
                 manifest = way
 
     def _until_led(self, shard: int, avoid: str | None) -> None:
@@ -187,11 +189,11 @@ class Leadership:
         except SpecError as error:
             # The existing state cannot be used, so restore it on the next attempt.
             self._wanted[shard] = False
-            self._note(shard, error)
+            self._record(shard, error)
         except PsError as error:
             if job.lifecycle.stop_if_replaced(error):
                 return True
-            self._note(shard, error)
+            self._record(shard, error)
         else:
             self.errors.pop(shard, None)
             return True
@@ -219,25 +221,25 @@ class Leadership:
         job.leaders.vacate(shard)  # 1
         may_keep = self._wanted.get(shard, True)
         choice = self._elect(shard, may_keep=may_keep, avoid=avoid)  # 2
-        seat = choice.candidate.seat
+        instance = choice.candidate.instance
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
-            self.restore(seat, job.layout.specs[shard], job.shards, job.store.latest())  # 3
+            self.restore(instance, job.layout.specs[shard], job.shards, job.store.latest())  # 3
         generation = job.store.draw()  # 4
-        status = seat.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
+        status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
         if has_uncommitted_rollback(status, self.saved(shard)):  # a command that arrived late
-            raise SpecError(f"{seat.name} has carried out a rollback that was abandoned")
+            raise SpecError(f"{instance.name} has carried out a rollback that was abandoned")
         leader = Leader(shard, status.address, generation)
-        job.leaders.put(shard, ShardLeader(leader, seat, status.process))  # 6
+        job.leaders.put(shard, ShardLeader(leader, instance, status.process))  # 6
         job.fleet.nudge()
         is_first = shard not in self.sources
         self.sources[shard] = "store" if choice.how == "restore" else "standby"
         # Do not log the first election of a job.
         if choice.how != "adopt" and not is_first:
             how = "its standby" if choice.how == "promote" else "from the store"
-            job.say(
-                f"shard {shard} is led by {seat.name} on {status.node}, {how}, generation {generation}"
+            job.notify(
+                f"shard {shard} is led by {instance.name} on {status.node}, {how}, generation {generation}"
             )
         job.lifecycle.woken.set()
 
@@ -247,26 +249,26 @@ class Leadership:
         found = self.candidates(shard, avoid)
         choice = elect(found, shard, job.shards, saved, may_keep=may_keep, avoid=avoid)
         if choice is None:
-            for seat in job.fleet.seats(shard):
-                refusal = job.compatibility.refusal(seat.name)
-                if refusal is not None:
-                    raise refusal
+            for instance in job.fleet.instances(shard):
+                rejection = job.compatibility.rejection(instance.name)
+                if rejection is not None:
+                    raise rejection
             raise ShardUnavailableError(f"shard {shard}", "none of its processes is up")
         return choice
 
     def saved(self, shard: int) -> Cursor:
         return self._job.store.saved(shard)
 
-    def _note(self, shard: int, error: PsError) -> None:
-        told = f"shard {shard} has no leader yet: {error}"
+    def _record(self, shard: int, error: PsError) -> None:
+        reported = f"shard {shard} has no leader yet: {error}"
         # Do not log that a process is still starting.
-        if self.errors.get(shard) != told and not isinstance(error, ShardUnavailableError):
-            self._job.say(told)
-        self.errors[shard] = told
+        if self.errors.get(shard) != reported and not isinstance(error, ShardUnavailableError):
+            self._job.notify(reported)
+        self.errors[shard] = reported
 
 
 def _step_down(led: ShardLeader, term: int) -> None:
     try:
-        led.seat.port.step_down(term)
+        led.instance.port.step_down(term)
     except ShardUnavailableError:
         return  # its further updates are discarded, and the new leader trains them again

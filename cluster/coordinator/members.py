@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from operator import is_not
 from typing import TYPE_CHECKING
 
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.coordinator.pace import metrics_age_s
 from trilith.worker.merging import merge_states
 
@@ -53,7 +53,7 @@ class _Counting:
 # A process that is silent for longer counts as gone. If it returns, it is told what it missed.
 HEARD_WITHIN_S = 10.0
 # Heartbeats and queries come more often, so a longer gap means that this process was paused.
-_LOOK_S = 2.0
+_POLL_S = 2.0
 
 
 class Members:
@@ -62,7 +62,7 @@ class Members:
     def __init__(self, clock: Clock) -> None:
         self._changed = threading.Condition()
         # Time in which this process was paused does not count as silence of others.
-        self._attention = Attention(clock, _LOOK_S)
+        self._attention = Stopwatch(clock, _POLL_S)
         # Each process's latest heartbeat and its arrival time.
         self._workers: dict[int, tuple[WorkerHeartbeat, float]] = {}
         self._replicas: dict[int, tuple[ReplicaHeartbeat, float]] = {}
@@ -75,13 +75,13 @@ class Members:
         with self._changed:
             self._counting = _Counting(carried, since)
 
-    def note(self, report: WorkerHeartbeat) -> None:
+    def record(self, report: WorkerHeartbeat) -> None:
         with self._changed:
             self._workers[report.worker] = (report, self._attention.look())
             self._count(report)
             self._changed.notify_all()
 
-    def note_replica(self, report: ReplicaHeartbeat) -> None:
+    def record_replica(self, report: ReplicaHeartbeat) -> None:
         with self._changed:
             self._replicas[report.replica] = (report, self._attention.look())
             self._changed.notify_all()

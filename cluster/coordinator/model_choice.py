@@ -7,16 +7,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError, SpecError
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.trainers import Trainers
-from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.store.serving_record import ServingRecord
 from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.store.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _RETRY_S = 10.0
 
 
-def check_servers(job: Job) -> None:
+def check_servers(job: CoordinatorContext) -> None:
     """Raise SpecError if the job's servers can serve only the job's own model."""
     serve = job.plan.serve
     if not job.fleet.replicas:
@@ -48,7 +48,7 @@ class ModelChoice:
     trainers: Monitors the jobs that train the other models.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._changing = threading.Lock()
         self._followed: dict[str, FollowedModel] = {}
@@ -63,7 +63,7 @@ class ModelChoice:
         try:
             self.record = job.store.serving()
         except PsError as error:
-            job.say(f"{error}; serving only the job's own model")
+            job.notify(f"{error}; serving only the job's own model")
             return
         if not self.record.version:
             return
@@ -71,14 +71,14 @@ class ModelChoice:
             check_servers(job)
         except SpecError as error:
             self.record = ServingRecord()
-            job.say(f"serving only the job's own model: {error}")
+            job.notify(f"serving only the job's own model: {error}")
             return
         self._read_again()
-        self._tell()
+        self._report()
         if self.faults:
             threading.Thread(target=self._retry, name="models", daemon=True).start()
 
-    def told(self, report: ModelsReport) -> ServedModels | None:
+    def reported(self, report: ModelsReport) -> ServedModels | None:
         """Return the models that a replica should serve, or None if its report is up to date."""
         wanted = self._wanted
         return None if wanted is None or wanted.version == report.version else wanted
@@ -108,7 +108,7 @@ class ModelChoice:
         self,
         update: Callable[[ServingRecord], ServingRecord],
         added: FollowedModel | None = None,
-        asked: Waiting = NOBODY,
+        requested: WaitReporter = NO_REPORTER,
     ) -> int:
         """Store a new choice, notify the replicas, and return the version that they will report.
 
@@ -121,18 +121,18 @@ class ModelChoice:
             if added is not None:
                 *others, newest = record.sources
                 record = replace(record, sources=(*others, replace(newest, added=version)))
-            asked.changes()
-            asked.waits_for("the store")
+            requested.changes()
+            requested.waits_for("the store")
             self._job.store.keep_serving(record)
-            asked.goes_on()
+            requested.goes_on()
             self.record = record
             if added is not None:
                 self._followed = {**self._followed, added.name: replace(added, added=version)}
-            self._tell()
+            self._report()
         self._job.fleet.nudge()
         return version
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         names = {source.name for source in self.record.sources}
         self._followed = {n: one for n, one in self._followed.items() if n in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
@@ -154,7 +154,7 @@ class ModelChoice:
                 model = self.read(source)
             except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
                 if source.name not in self.faults:
-                    self._job.say(f"model {source.name} cannot be served: {error}; trying again")
+                    self._job.notify(f"model {source.name} cannot be served: {error}; trying again")
                 self.faults = {**self.faults, source.name: str(error)}
                 continue
             with self._changing:
@@ -169,4 +169,4 @@ class ModelChoice:
                 try:
                     self.change(lambda record: record)
                 except PsError as error:
-                    self._job.say(f"cannot save the list of served models: {error}")
+                    self._job.notify(f"cannot save the list of served models: {error}")

@@ -9,7 +9,7 @@ import numpy as np
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.reports import ModelScore
 from trilith.cluster.coordinator.stream_state import metrics_of, state_in
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.jackknife import margin_of, sums_without_each
@@ -81,7 +81,7 @@ def _closed(metrics: ProgressiveMetrics) -> Windows:
 def _stored(model: FollowedModel) -> Windows:
     """Return the closed windows in another job's newest checkpoint, or none if it is unreadable."""
     try:
-        manifest = Catalog(open_location(model.store)).newest_whole()
+        manifest = CheckpointCatalog(open_location(model.store)).newest_intact()
         state = None if manifest is None else state_in(manifest)
         if state is None:
             return {}

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.parts import go_on
+from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
 from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import live, recognise, retained
 from trilith.ps.stream import stage_of
 from trilith.worker.heartbeat import Assignment
-from trilith.worker.metrics.progressive import what_was_clicked
+from trilith.worker.metrics.progressive import popularity_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -37,7 +37,7 @@ _SILENT_BEATS = 5
 # Workers start one after another, so wait this long for all of them before the first assignment.
 _SETTLE_S = 3.0
 # How often to list partitions, which may be a slow remote call. New live partitions are more urgent.
-_LOOK_S, _LIVE_LOOK_S = 10.0, 1.0
+_POLL_S, _LIVE_POLL_S = 10.0, 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +49,21 @@ class _Owner:
 
 
 class Partitions:
-    """The partitions of a source. `say` receives notes about its files.
+    """The partitions of a source. `notify` receives notes about its files.
 
     staged, stage: The source and its current stage, if it has stages. is_live: New partitions may appear.
     uneven: Partitions in which the shards' positions differ. They are assigned even if they were deleted, so
         that a worker counts the lost records.
     """
 
-    def __init__(self, source: Source, say: Callable[[str], None]) -> None:
+    def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
         self._source = source
-        self._say = say
+        self._notify = notify
         self.staged = staged(source)
         self.stage: Stage | None = None if self.staged is None else "history"
         self.uneven: frozenset[str] = frozenset()
         self.is_live = live(source) is not None
-        self.look_s = _LIVE_LOOK_S if self.is_live else _LOOK_S
+        self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the partition names of the current stage. `known` lists the names already in use."""
@@ -72,8 +72,8 @@ class Partitions:
 
     def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of a stage, or of the whole source if None. Raises SourceError."""
-        for note in recognise(self._source, known):
-            self._say(note)
+        for record in recognise(self._source, known):
+            self._notify(record)
         if self.staged is not None and stage is not None:
             return self.staged.stage(stage).partitions()
         return self._source.partitions()
@@ -92,7 +92,7 @@ class Partitions:
         `event_ts_us` is the largest trained event time. Raises SpecError if only one of the checkpoint and
         the job has stages.
         """
-        go_on(self._source, positions_in_all_passes(positions, passes), event_ts_us)
+        resume(self._source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {None if found is None else found[0] for found in map(stage_of, positions)}
         if not stages:
             self.stage = None if self.staged is None else "history"
@@ -146,7 +146,7 @@ class Ownership:
         self._owners: dict[int, _Owner] = {}
         self._known: tuple[str, ...] = ()
         self._in_use: frozenset[str] = frozenset()
-        self._looked_s: float | None = None
+        self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
         self.skips: Skips = {}
 
@@ -155,7 +155,7 @@ class Ownership:
         owner = self._owners.get(worker)
         return owner.assignment if owner is not None and owner.process == process else None
 
-    def note_positions(self, positions: Positions) -> None:
+    def record_positions(self, positions: Positions) -> None:
         """Record the partition names in these positions, so that later owners keep using them."""
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_of(name) == 0}
@@ -172,7 +172,7 @@ class Ownership:
     @property
     def is_empty(self) -> bool:
         """Whether the source has no partitions and never will, as with an empty file."""
-        return self._looked_s is not None and not self._known and not self._partitions.is_live
+        return self._polled_s is not None and not self._known and not self._partitions.is_live
 
     def live(self) -> dict[int, str]:
         """Return the process ID of each worker that is up, has reported recently, and runs the job's code."""
@@ -208,7 +208,7 @@ class Ownership:
         with self._listing if is_other else nullcontext(), self._changing:
             if is_other:
                 self._known = tuple(sorted(self._partitions.names_in(stage, self._in_use)))
-                self._looked_s = self._clock.monotonic_s()
+                self._polled_s = self._clock.monotonic_s()
             self.skips = dict(skips)
             self._members.reset(state, self._store.generation + 1)
             self._owners = {}
@@ -220,9 +220,9 @@ class Ownership:
     def _look(self) -> None:
         with self._listing:
             now_s = self._clock.monotonic_s()
-            if self._looked_s is None or now_s - self._looked_s >= self._partitions.look_s:
+            if self._polled_s is None or now_s - self._polled_s >= self._partitions.poll_s:
                 self._known = tuple(sorted(self._partitions.names(self._in_use | set(self._known))))
-                self._looked_s = now_s
+                self._polled_s = now_s
 
     def _assignment(
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
@@ -231,7 +231,7 @@ class Ownership:
         continues = is_fresh and len(own) == len(self._known)
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
-            state = replace(state, metrics=what_was_clicked(state.metrics))
+            state = replace(state, metrics=popularity_state(state.metrics))
         return Assignment(generation, own, self.skips, state, continues, len(self._known))
 
     def _deal(self, live: dict[int, str]) -> list[int]:

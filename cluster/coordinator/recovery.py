@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.warm_start import fit_to_other
-from trilith.job.plan import Learned
+from trilith.cluster.coordinator.warm_start import plan_warm_start
+from trilith.job.plan import TrainedModel
 from trilith.model.features.vector import EncodedText
-from trilith.ps.features import told_changes
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.features import describe_changes
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
@@ -54,7 +54,7 @@ class FittedPlan:
     start: WarmStart | None = None
 
 
-def fit_plan(plan: Plan, catalog: Catalog, wanted: ResumeSpec) -> FittedPlan:
+def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> FittedPlan:
     """Adapt a job file's plan to the checkpoint that it resumes or warm-starts from.
 
     Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
@@ -63,11 +63,11 @@ def fit_plan(plan: Plan, catalog: Catalog, wanted: ResumeSpec) -> FittedPlan:
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
-        start = fit_to_other(plan, plan.init_from, wanted.reset)
-        return FittedPlan(start.plan, start.told, start)
+        start = plan_warm_start(plan, plan.init_from, wanted.reset)
+        return FittedPlan(start.plan, start.reported, start)
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
-    fitted = plan.fitted(Learned(stored.description, wanted.reset))
+    fitted = plan.fitted(TrainedModel(stored.description, wanted.reset))
     before, now = stored.description.features, fitted.shards[0].features
     listed = plan.shards[0].features
     if now is None or listed is None:
@@ -75,7 +75,7 @@ def fit_plan(plan: Plan, catalog: Catalog, wanted: ResumeSpec) -> FittedPlan:
     if before is None:
         return FittedPlan(fitted, (_BY_PLACE,))
     in_file = [one.name for one in listed]
-    return FittedPlan(fitted, tuple(told_changes(before, now, in_file, wanted.reset)))
+    return FittedPlan(fitted, tuple(describe_changes(before, now, in_file, wanted.reset)))
 
 
 def with_pinned_encoders(plan: Plan) -> Plan:
@@ -85,7 +85,7 @@ def with_pinned_encoders(plan: Plan) -> Plan:
     """
     each = (one for one in plan.examples.features.dense if isinstance(one, EncodedText))
     texts = tuple(one.name for one in each if not (one.checksum or one.is_legacy))
-    return plan.fitted(Learned(describe(plan.shards), texts)) if texts else plan
+    return plan.fitted(TrainedModel(describe(plan.shards), texts)) if texts else plan
 
 
 def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:
@@ -96,9 +96,9 @@ def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:
     if plan.store is None:
         return FittedPlan(plan)
     location = open_location(plan.store.url)
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     fitted = fit_plan(plan, catalog, wanted)
-    restorer = Restorer(location, catalog, _say_nothing, plan.store.compact_after.memory_bytes)
+    restorer = Restorer(location, catalog, _notify_nothing, plan.store.compact_after.memory_bytes)
     restorer.check(fitted.plan.shards, wanted)
     return fitted
 
@@ -137,5 +137,5 @@ def recover(
     return Recovery(tuple(specs), chosen.chains, manifest, chosen.newest, is_new)
 
 
-def _say_nothing(message: str) -> None:
+def _notify_nothing(message: str) -> None:
     del message

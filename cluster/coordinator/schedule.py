@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.cluster.coordinator.checkpoints import Checkpoints
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
 
 # Renew the lease at least this often, for observers that cannot see whether this process is alive.
 _RENEW_S = 5.0
@@ -21,7 +21,7 @@ _RENEW_S = 5.0
 _LEAST_PAUSE_S = 0.005
 
 
-class Interval:
+class IntervalTimer:
     """A timer that fires about every `every_s` seconds without drift, even if polled irregularly.
 
     A slightly early poll counts. After a delay the timer catches up, but it never fires twice within half an
@@ -51,7 +51,7 @@ class Schedule:
     """
 
     def __init__(
-        self, job: Job, checkpoints: Checkpoints, is_worth_saving: Callable[[], bool]
+        self, job: CoordinatorContext, checkpoints: Checkpoints, is_worth_saving: Callable[[], bool]
     ) -> None:
         """`is_worth_saving` is checked before every checkpoint."""
         self._job = job
@@ -82,7 +82,7 @@ class Schedule:
         job, store = self._job, self._job.plan.store
         every_s = _RENEW_S if store is None else store.interval_s(job.plan.serve.sync_interval_s)
         every_s = checkpoint_s(job.fleet.workers, every_s)
-        interval = Interval(every_s, job.clock.monotonic_s())
+        interval = IntervalTimer(every_s, job.clock.monotonic_s())
 
         def commit() -> None:
             is_wanted = self._is_worth_saving
@@ -96,12 +96,12 @@ class Schedule:
         self._repeat(_RENEW_S, self._job.store.check)
 
     def _repeat(self, every_s: float, do: Callable[[], object]) -> None:
-        job, told = self._job, None
+        job, reported = self._job, None
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._attempt(do)
-            if error is not None and error != told:
-                job.say(f"{error}; training continues, and saving will be retried")
-            told = error
+            if error is not None and error != reported:
+                job.notify(f"{error}; training continues, and saving will be retried")
+            reported = error
 
     def _attempt(self, do: Callable[[], object]) -> str | None:
         try:

@@ -6,50 +6,58 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.cluster.coordinator.job import without_worker_state
+from trilith.cluster.coordinator.context import without_worker_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.cluster.coordinator.fleet import ShardSeat
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.cluster.coordinator.leaders import ShardLeader
     from trilith.ps.server.port import ShardServerStatus
 
 # The standby's process ID, and the leader's address and generation.
-_Told = tuple[str, str, int]
+_Reported = tuple[str, str, int]
 
 
 class Standbys:
     """A record of the leader that each standby was told to follow."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._changing = threading.Lock()
-        self._told: dict[str, _Told] = {}
-        self._under_way: set[str] = set()
+        self._reported: dict[str, _Reported] = {}
+        self._in_flight: set[str] = set()
 
     def review(self, seen: Mapping[str, ShardServerStatus]) -> None:
         """Redirect outdated standbys in the background. `seen` has the latest status of each instance."""
         job = self._job
         for shard, led in job.leaders.all().items():
-            for seat in job.fleet.seats(shard):
-                status = seen.get(seat.name)
-                if status is None or seat.name == led.seat.name or seat.process != status.process:
+            for instance in job.fleet.instances(shard):
+                status = seen.get(instance.name)
+                if (
+                    status is None
+                    or instance.name == led.instance.name
+                    or instance.process != status.process
+                ):
                     continue
-                told = (status.process, led.leader.address, led.leader.generation)
+                reported = (status.process, led.leader.address, led.leader.generation)
                 with self._changing:
-                    is_known = self._told.get(seat.name) == told and status.role == "following"
-                    if is_known or seat.name in self._under_way:
+                    is_known = (
+                        self._reported.get(instance.name) == reported and status.role == "following"
+                    )
+                    if is_known or instance.name in self._in_flight:
                         continue
-                    self._under_way.add(seat.name)
+                    self._in_flight.add(instance.name)
                 job.fanout.submit(
-                    lambda shard=shard, seat=seat, led=led, told=told: self._tell(  # type: ignore[misc]
-                        shard, seat, led, told
+                    lambda shard=shard, instance=instance, led=led, reported=reported: self._report(  # type: ignore[misc]
+                        shard, instance, led, reported
                     )
                 )
 
-    def _tell(self, shard: int, seat: ShardSeat, led: ShardLeader, told: _Told) -> None:
+    def _report(
+        self, shard: int, instance: ShardInstance, led: ShardLeader, reported: _Reported
+    ) -> None:
         job = self._job
         try:
             # This instance may have become the leader in the meantime.
@@ -57,12 +65,12 @@ class Standbys:
                 way = job.store.latest()
                 manifest = None if way is None else without_worker_state(way)
                 spec, address = job.layout.specs[shard], led.leader.address
-                seat.port.follow(job.term, spec, job.shards, manifest, address)
+                instance.port.follow(job.term, spec, job.shards, manifest, address)
                 with self._changing:
-                    self._told[seat.name] = told
+                    self._reported[instance.name] = reported
         except PsError as error:
             # The next review retries.
             job.lifecycle.stop_if_replaced(error)
         finally:
             with self._changing:
-                self._under_way.discard(seat.name)
+                self._in_flight.discard(instance.name)

@@ -14,8 +14,8 @@ from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.job import Job
     from trilith.cluster.coordinator.reports import GuardStatus, Pausable, ServedModel
     from trilith.ps.status import ShardStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
@@ -71,18 +71,22 @@ def job_status(
     )
 
 
-def useless(job: Job) -> dict[str, str]:
+def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
     """Return why each unusable process is unusable: it is down, runs other code, or sends no heartbeats."""
     fleet = job.fleet
     found = dict(fleet.absent())
-    places = {seat.name: seat.name for shard in range(job.shards) for seat in fleet.seats(shard)}
+    places = {
+        instance.name: instance.name
+        for shard in range(job.shards)
+        for instance in fleet.instances(shard)
+    }
     places |= {f"worker-{number}": f"worker {number}" for number in range(fleet.workers)}
     places |= {f"replica-{number}": f"replica {number}" for number in range(fleet.replicas)}
     for name, place in places.items():
-        refusal = job.compatibility.refusal(place)
-        if refusal is not None:
+        rejection = job.compatibility.rejection(place)
+        if rejection is not None:
             found.setdefault(
-                name, f"it runs {refusal.found} on {refusal.node}, which is not the job's code"
+                name, f"it runs {rejection.found} on {rejection.node}, which is not the job's code"
             )
     if not job.lifecycle.stopped.is_set():  # heartbeats end when the job stops
         for name, why in job.members.silent().items():
@@ -96,14 +100,14 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     return {
         shard: one.last_error
         for shard in range(job.shards)
-        for seat in job.fleet.seats(shard)
-        if (one := seen.get(seat.name)) is not None and one.last_error
+        for instance in job.fleet.instances(shard)
+        if (one := seen.get(instance.name)) is not None and one.last_error
     }
 
 
-def replica_heartbeats(job: Job) -> list[ReplicaHeartbeat]:
+def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
     """Return each replica's latest heartbeat, with unusable replicas marked as not ready."""
-    absent = useless(job)
+    absent = unusable_processes(job)
     found = []
     for one in job.members.replicas():
         why = absent.get(f"replica-{one.replica}")
@@ -119,10 +123,10 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
     job, seen = coordinator.job, coordinator.supervisor.seen
     found = []
     for shard, led in sorted(job.leaders.all().items()):
-        status = seen.get(led.seat.name)
+        status = seen.get(led.instance.name)
         if status is None or status.status is None or status.process != led.process:
             continue
-        others = [seen.get(seat.name) for seat in job.fleet.seats(shard)]
+        others = [seen.get(instance.name) for instance in job.fleet.instances(shard)]
         epochs = [
             other.cursor.epoch
             for other in others

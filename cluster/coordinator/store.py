@@ -70,8 +70,8 @@ class JobStore(Protocol):
         """Return the store's status without blocking, or None if the job has no store."""
         ...
 
-    def checkpoints(self, asked: str) -> CheckpointStore:
-        """Return the real checkpoint store, or raise NoStoreError for the action `asked`."""
+    def checkpoints(self, requested: str) -> CheckpointStore:
+        """Return the real checkpoint store, or raise NoStoreError for the action `requested`."""
         ...
 
     def serving(self) -> ServingRecord:
@@ -130,8 +130,8 @@ class NoStore:
     def status(self) -> StoreStatus | None:
         return None
 
-    def checkpoints(self, asked: str) -> CheckpointStore:
-        raise NoStoreError(asked)
+    def checkpoints(self, requested: str) -> CheckpointStore:
+        raise NoStoreError(requested)
 
     def serving(self) -> ServingRecord:
         return ServingRecord()

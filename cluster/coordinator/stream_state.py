@@ -34,7 +34,7 @@ def uneven_partitions(manifest: Manifest) -> frozenset[str]:
     )
 
 
-def begun_afresh(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
+def reset_metrics_notes(state: WorkerState | None, spec: MetricsSpec) -> list[str]:
     """Describe the metrics that are reset when a job resumes from this state."""
     if state is None:
         return ["all metrics, because the saved worker state is lost"]
@@ -80,7 +80,7 @@ def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
         "window_log_loss": window.log_loss if window else None,
         "window_calibration": window.calibration if window else None,
         **ranking,
-        **({} if plain is None else plain.figures()),
+        **({} if plain is None else plain.metrics()),
     }
 
 
@@ -90,8 +90,8 @@ def ranking_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     if total is None:
         return {}
     window = metrics.latest_window()
-    latest = {} if window is None or window.ranking is None else window.ranking.figures()
+    latest = {} if window is None or window.ranking is None else window.ranking.metrics()
     return {
-        **total.figures(),
-        **{f"window_{name}": latest.get(name) for name in total.figures()},
+        **total.metrics(),
+        **{f"window_{name}": latest.get(name) for name in total.metrics()},
     }

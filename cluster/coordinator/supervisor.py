@@ -6,25 +6,25 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
-from trilith.cluster.coordinator.leaders import occupants
+from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.pace import poll_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.leaders import ShardLeader
     from trilith.cluster.coordinator.leadership import Leadership
     from trilith.cluster.coordinator.standbys import Standbys
     from trilith.ps.server.port import ShardServerStatus
 
 # Processes are checked this often, and after every event.
-LOOK_S = 1.0
+POLL_S = 1.0
 # A status poll waits this long. A process that misses it is not considered dead.
-_GLANCE_S = 1.0
+_POLL_S = 1.0
 # A suspected leader must respond within this time. The limit is shorter if a standby can take over, because
 # that is cheap and model updates are stalled meanwhile.
-_ANSWER_S, _BESIDE_STANDBY_S = 3.0, 1.0
+_CALL_TIMEOUT_S, _BESIDE_STANDBY_S = 3.0, 1.0
 # Replicas that have not switched to the new shards after this long must reload.
 _RETIRE_S = 60.0
 _REPORTED_WITHIN_S = 10.0
@@ -33,7 +33,7 @@ _REPORTED_WITHIN_S = 10.0
 class Supervisor:
     """The supervisor of a job's processes. `seen` has the latest status of each shard instance."""
 
-    def __init__(self, job: Job, leadership: Leadership, standbys: Standbys) -> None:
+    def __init__(self, job: CoordinatorContext, leadership: Leadership, standbys: Standbys) -> None:
         self._job = job
         self._leadership = leadership
         self._standbys = standbys
@@ -77,10 +77,10 @@ class Supervisor:
         self._repeat(review, self._stepped)
 
     def _repeat(self, do: Callable[[], None], woken: threading.Event) -> None:
-        """Call `do` whenever `woken` is set, and every LOOK_S. A failure is logged once and retried."""
-        job, told = self._job, None
+        """Call `do` whenever `woken` is set, and every POLL_S. A failure is logged once and retried."""
+        job, reported = self._job, None
         while not job.lifecycle.stopped.is_set():
-            woken.wait(LOOK_S)
+            woken.wait(POLL_S)
             woken.clear()
             if job.lifecycle.stopped.is_set():
                 return
@@ -91,15 +91,15 @@ class Supervisor:
                 fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
             except Exception as error:  # noqa: BLE001  # told, and tried again
                 fault = f"supervision: {type(error).__name__}: {error}"
-            if fault is not None and fault != told:
-                job.say(fault)
-            told = fault
+            if fault is not None and fault != reported:
+                job.notify(fault)
+            reported = fault
 
     def watch(self) -> None:
         """Run the loop that wakes the supervisor and the elections when a process starts or exits."""
         job = self._job
         while not job.lifecycle.stopped.is_set():
-            if job.fleet.wait_for_change(LOOK_S):
+            if job.fleet.wait_for_change(POLL_S):
                 job.lifecycle.woken.set()
                 self._leadership.look_again()
 
@@ -125,15 +125,17 @@ class Supervisor:
     def look(self) -> None:
         """Poll every shard process for its status."""
         job = self._job
-        there = occupants(seat for shard in range(job.shards) for seat in job.fleet.seats(shard))
-        said = job.fanout.each("glance", there, lambda _, one: one.seat.port.hello(), _GLANCE_S)
+        there = live_processes(
+            instance for shard in range(job.shards) for instance in job.fleet.instances(shard)
+        )
+        said = job.fanout.each("glance", there, lambda _, one: one.instance.port.hello(), _POLL_S)
         fit = {
             name: status
             for name, status in said.results.items()
-            if self._leadership.admits(there[name].seat, status)
+            if self._leadership.admits(there[name].instance, status)
         }
         for status in fit.values():
-            job.note(status)
+            job.record(status)
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in said.errors if name in self.seen}
         self.seen = {**late, **fit}
@@ -150,25 +152,25 @@ class Supervisor:
             if led is None:
                 self._leadership.ensure(shard)
             elif not led.is_up:
-                job.say(f"shard {shard}: its leader {led.seat.name} is gone")
+                job.notify(f"shard {shard}: its leader {led.instance.name} is gone")
                 self._leadership.ensure(shard)
             elif shard in suspects:
                 suspected[shard] = led
         for shard in self._silent(suspected):
             led = suspected[shard]
-            job.say(f"shard {shard}: its leader {led.seat.name} does not respond")
+            job.notify(f"shard {shard}: its leader {led.instance.name} does not respond")
             self._leadership.ensure(shard, avoid=led.process)
 
     def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
         """Return the shards whose leaders do not confirm that they lead as the routing table says."""
         if not suspected:
             return []
-        has_standbys = all(len(self._job.fleet.seats(shard)) > 1 for shard in suspected)
+        has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)
         said = self._job.fanout.each(
             "confirm that it leads",
             suspected,
-            lambda _, one: one.seat.port.hello(),
-            _BESIDE_STANDBY_S if has_standbys else _ANSWER_S,
+            lambda _, one: one.instance.port.hello(),
+            _BESIDE_STANDBY_S if has_standbys else _CALL_TIMEOUT_S,
         )
         return [
             shard

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.serving.server.served_models import FollowedModel
 
-_LOOK_S = 1.0
+_POLL_S = 1.0
 # After this long without a response from its store, a job's state is unknown.
 _UNANSWERED_S = 10.0
 # A cluster needs a few seconds to start another coordinator, and may have to wait for capacity.
@@ -35,7 +35,7 @@ _RENEWALS_PER_LEASE, _PAUSE_S = 4, 5.0
 _LEAST_S = 4.0
 
 
-class TrainerSigns:
+class TrainerLeaseMonitor:
     """A read-only monitor of the lease in one job's store. Not thread-safe.
 
     The death of a local process is seen at once. For a remote process, the time since its last renewal is
@@ -57,7 +57,7 @@ class TrainerSigns:
         if record is None:
             return Trainer(self._job, url, "unknown")
         if record != self._newest:
-            self._note(record)
+            self._record(record)
         silent_s = self._clock.monotonic_s() - self._heard_s
         state = self._state(record, silent_s)
         return Trainer(
@@ -70,7 +70,7 @@ class TrainerSigns:
             ended_us=record.renewed_us if state == "ended" else None,
         )
 
-    def _note(self, record: LeaseRecord) -> None:
+    def _record(self, record: LeaseRecord) -> None:
         before, self._newest = self._newest, record
         self._heard_s = self._clock.monotonic_s()
         if before is None:
@@ -144,14 +144,14 @@ class _Watch:
         return replace(said, state="unknown")
 
     def run(self, wait: Callable[[float], bool]) -> None:
-        signs: TrainerSigns | None = None
+        signs: TrainerLeaseMonitor | None = None
         while self.is_wanted:
             try:
                 if signs is None:
                     location = open_location(self._model.store)
-                    signs = TrainerSigns(self._model.name, location, self._clock)
+                    signs = TrainerLeaseMonitor(self._model.name, location, self._clock)
                 self._said, self._said_s = signs.look(), self._clock.monotonic_s()
             except PsError:
                 pass  # now() reports a lasting failure, and the replicas report its reason
-            if wait(_LOOK_S):
+            if wait(_POLL_S):
                 return

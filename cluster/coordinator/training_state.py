@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.ingest.errors import UnusableDataError
 
 if TYPE_CHECKING:
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.ps.routing_table import RoutingTable
     from trilith.worker.heartbeat import WorkerHeartbeat
 
@@ -19,7 +19,7 @@ _DOUBT_S = 60.0
 class TrainingState:
     """The training state of a job, based only on the workers' current assignments."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._began_s, self._before = job.clock.monotonic_s(), self._counts()
 
@@ -69,7 +69,7 @@ class TrainingState:
         return None
 
     @property
-    def is_in_vain(self) -> bool:
+    def has_unusable_data(self) -> bool:
         """Whether training has ended because too many records were invalid."""
         failure = self.failure
         return failure is not None and isinstance(failure.error, UnusableDataError)
@@ -81,8 +81,8 @@ class TrainingState:
         """
         max_unusable = self._job.plan.train.max_unusable
         is_young = self._job.clock.monotonic_s() - self._began_s < _DOUBT_S
-        if self.is_in_vain or max_unusable is None or not is_young:
-            return not self.is_in_vain
+        if self.has_unusable_data or max_unusable is None or not is_young:
+            return not self.has_unusable_data
         learned, unusable = map(operator.sub, self._counts(), self._before)
         return bool(unusable <= max_unusable * (learned + unusable))
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
 from trilith.base.redaction import printable_url
-from trilith.job.plan import Learned
-from trilith.ps.store.catalog import Catalog
+from trilith.job.plan import TrainedModel
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.transfer import TransferFilter, misfits
+from trilith.ps.store.transfer import TransferFilter, transfer_differences
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -36,18 +36,18 @@ class WarmStart:
     plan: Plan
     manifest: Manifest
     reset: frozenset[str]
-    told: tuple[str, ...]
+    reported: tuple[str, ...]
 
 
-def fit_to_other(plan: Plan, wanted: InitFromSection, reset: Collection[str]) -> WarmStart:
+def plan_warm_start(plan: Plan, wanted: InitFromSection, reset: Collection[str]) -> WarmStart:
     """Plan a warm start without reading any weights. The names in `reset` are never copied.
 
     Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
     location = open_location(wanted.url)
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     manifest = (
-        catalog.newest_whole() if wanted.checkpoint is None else catalog.named(wanted.checkpoint)
+        catalog.newest_intact() if wanted.checkpoint is None else catalog.named(wanted.checkpoint)
     )
     where = printable_url(location.url)
     if manifest is None or not manifest.holds_model:
@@ -58,18 +58,18 @@ def fit_to_other(plan: Plan, wanted: InitFromSection, reset: Collection[str]) ->
     stored, dropped = manifest.description, frozenset(reset)
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
-        fitted = plan.fitted(Learned(stored, tuple(dropped)))
-        found = misfits(stored, describe(fitted.shards), dropped)
+        fitted = plan.fitted(TrainedModel(stored, tuple(dropped)))
+        found = transfer_differences(stored, describe(fitted.shards), dropped)
         if not found.reset:
             break
         dropped |= found.reset
-    named = misfits(stored, describe(fitted.shards), frozenset(reset))
-    told = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.told())
-    return WarmStart(fitted, manifest, dropped, told)
+    named = transfer_differences(stored, describe(fitted.shards), frozenset(reset))
+    reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.reported())
+    return WarmStart(fitted, manifest, dropped, reported)
 
 
 def write_start(
-    start: WarmStart, location: Location, at: Cursor, say: Callable[[str], None]
+    start: WarmStart, location: Location, at: Cursor, notify: Callable[[str], None]
 ) -> Manifest:
     """Write the copied weights as base snapshots in the job's store, and return their uncommitted manifest.
 
@@ -80,7 +80,7 @@ def write_start(
     assert plan.init_from is not None and plan.store is not None  # noqa: S101, PT018  # else there is no start
     source = open_location(plan.init_from.url)
     specs = plan.shards
-    progress = ThrottledProgress("copying the source model", say)
+    progress = ThrottledProgress("copying the source model", notify)
     transfer = TransferFilter(other, specs, start.reset)
     # The positions belong to the other model's stream, so its shards need not be aligned.
     chains = tuple(replace(chain, positions={}) for chain in other.shards)
@@ -95,14 +95,14 @@ def write_start(
                 memory_bytes=plan.store.compact_after.memory_bytes,
                 reset_filter=transfer,
                 source=source,
-                on_progress=progress.note,
+                on_progress=progress.record,
             )
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
-            way = Catalog(source).chain_without(manifest, damaged)
+            way = CheckpointCatalog(source).chain_without(manifest, damaged)
             if way is None:
                 raise
-            say(f"{error}; restoring from other files")
+            notify(f"{error}; restoring from other files")
             manifest = way
         else:
             return replace(

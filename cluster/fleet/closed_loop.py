@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.ingest.errors import WorkerError
-from trilith.ingest.joiner.standing import JoinWatch
+from trilith.ingest.joiner.status import JoinWatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.joiner.process import JoinerProcess
-    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.ingest.joiner.status import JoinState
     from trilith.job.plan import Plan
 
 # A failed joiner restarts from its last commit after this delay.
@@ -37,11 +37,11 @@ class ClosedLoop:
     A separate `trilith join` process is needed only if one joiner thread is too slow.
     """
 
-    def __init__(self, plan: Plan, clock: Clock, say: Callable[[str], None]) -> None:
-        """`say` receives messages for the user, from any thread."""
+    def __init__(self, plan: Plan, clock: Clock, notify: Callable[[str], None]) -> None:
+        """`notify` receives messages for the user, from any thread."""
         self._plan = plan
         self._clock = clock
-        self._say = say
+        self._notify = notify
         self._stack = ExitStack()
         self._stop = threading.Event()
         self._has_opened = threading.Event()
@@ -50,9 +50,9 @@ class ClosedLoop:
         self._append_to_topic = None if plan.open_topic is None else plan.open_topic()
 
     @property
-    def joining(self) -> JoinStanding | None:
+    def joining(self) -> JoinState | None:
         """The joiner's status, or None if the job has no joiner."""
-        return None if self._plan.open_join is None else self._watch.standing
+        return None if self._plan.open_join is None else self._watch.state
 
     @property
     def address(self) -> str | None:
@@ -72,11 +72,11 @@ class ClosedLoop:
             self._stack.callback(thread.join, _JOIN_S)
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
-            from trilith.ingest.events_service.relay import put_up_signpost
+            from trilith.ingest.events_service.relay import publish_address
             from trilith.job.open_events import open_events
 
             self._server = self._stack.enter_context(open_events(plan.events, self._clock))
-            put_up_signpost(plan.events, self._server.address)
+            publish_address(plan.events, self._server.address)
 
     def append_impressions(self, records: pa.RecordBatch) -> None:
         """Append a replica's impressions, and return when they are durable. Raises ingest.errors.SinkError."""
@@ -91,27 +91,27 @@ class ClosedLoop:
         self._stop.set()
         self._stack.close()
 
-    def _note(self, process: JoinerProcess) -> None:
-        self._watch.note(process.counts, process.watermark_us, process.held_back_s)
+    def _record(self, process: JoinerProcess) -> None:
+        self._watch.record(process.counts, process.watermark_us, process.held_back_s)
 
     def _join(self) -> None:
         from trilith.ingest.joiner.process import JoinerProcess
 
-        told = ""
+        reported = ""
         self._watch.begin(_BEYOND_IDLE_S)  # the disk may hang before anything is open
         while not self._stop.is_set() and self._plan.open_join is not None:
             try:
                 with self._plan.open_join() as plan:
                     self._has_opened.set()
                     with JoinerProcess(plan, self._clock) as process:
-                        told = ""
+                        reported = ""
                         # While a partition is idle, the others wait for it.
                         self._watch.begin(plan.idle_s + _BEYOND_IDLE_S)
-                        process.run(self._stop, partial(self._note, process))
+                        process.run(self._stop, partial(self._record, process))
             except (WorkerError, PsError) as error:
                 self._has_opened.set()
                 self._watch.fail(str(error))
-                if str(error) != told:
-                    told = str(error)
-                    self._say(f"the joiner has stalled: {told}; retrying")
+                if str(error) != reported:
+                    reported = str(error)
+                    self._notify(f"the joiner has stalled: {reported}; retrying")
                 self._stop.wait(_PAUSE_S)

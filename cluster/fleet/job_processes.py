@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.ingest.stream.events import Unread
+from trilith.ingest.stream.events import ReadFailures
 from trilith.job.stream import open_stream as stream_of_plan
 from trilith.serving.replica_process import ReplicaProcess
 from trilith.serving.server.impressions import ImpressionSink
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from trilith.ps.net.feed import Connect as ConnectReader
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
-    from trilith.serving.heartbeat import Coordination as ReplicaCoordination
+    from trilith.serving.heartbeat import ReplicaCoordination
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
-    from trilith.worker.heartbeat import Coordination as WorkerCoordination
+    from trilith.worker.heartbeat import WorkerCoordination
     from trilith.worker.ledger import BatchObserver
 
     AppendRecords = Callable[[pa.RecordBatch], None]
@@ -60,7 +60,7 @@ def make_worker(
 
     `on_batch` observes every trained batch, and `open_stream` overrides the plan's stream.
     """
-    train, unread = plan.train, Unread(plan.source)
+    train, unread = plan.train, ReadFailures(plan.source)
     return WorkerLoop(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
         WorkerSettings(
@@ -171,7 +171,7 @@ def with_events(config: ServingConfig, plan: Plan, events_at: str | None = None)
 def _events(
     section: EventsServiceSection | None, actions: str, target: str | None, config: ServingConfig
 ) -> HttpService:
-    from trilith.ingest.events_service.over_http import events_over_http
+    from trilith.ingest.events_service.http_endpoints import events_over_http
 
     return events_over_http(section, actions, target, config.http_host, config.tls)
 

@@ -17,14 +17,14 @@ from trilith.cluster.coordinator.status import (
     replica_heartbeats,
     shard_statuses,
     standby_faults,
-    useless,
+    unusable_processes,
 )
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
 from trilith.cluster.diagnosis import Underperformance, underperformance
 from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
-from trilith.cluster.status_page.snapshot import JobSnapshot, Wanted
+from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.cluster.worker_skew import WorkerSkew
 from trilith.serving.server.request_counts import RequestCounts
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus, Problem
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.server import StatusPage
-    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.ingest.joiner.status import JoinState
     from trilith.ps.status import ShardStatus, TableStatus
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -52,7 +52,7 @@ class RunningJob:
         self,
         coordinator: Coordinator,
         incidents: Incidents,
-        joining: Callable[[], JoinStanding | None] = lambda: None,
+        joining: Callable[[], JoinState | None] = lambda: None,
         *,
         is_replaced: bool = False,
     ) -> None:
@@ -131,13 +131,13 @@ class RunningJob:
                 return
             self._tables_due_s = now_s + poll_s(job.shards)
             said = job.fanout.each(
-                "tables", leaders, lambda _, led: led.seat.port.tables(), _TABLES_S
+                "tables", leaders, lambda _, led: led.instance.port.tables(), _TABLES_S
             )
             self._tables.update(said.results)
             return
         for shard, led in leaders.items():
             with suppress(PsError):
-                self._tables[shard] = led.seat.port.tables()
+                self._tables[shard] = led.instance.port.tables()
 
     def snapshot(self) -> JobSnapshot:
         """Return the latest reports of all processes."""
@@ -151,14 +151,14 @@ class RunningJob:
         job, plan, page = self.coordinator.job, self.coordinator.plan, self._page
         stream = job.members.recently_merged()
         live = job.ownership.live()
-        absent, joining = useless(job), self._joining()
+        absent, joining = unusable_processes(job), self._joining()
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
         window = metrics_of(stream, plan.train.metrics).latest_window() if is_off else None
         return JobSnapshot(
             status=status,
-            wanted=Wanted(
-                job.shards, len(job.fleet.seats(0)) - 1, job.fleet.workers, plan.serve.replicas
+            wanted=DesiredProcesses(
+                job.shards, len(job.fleet.instances(0)) - 1, job.fleet.workers, plan.serve.replicas
             ),
             window_positives=0.0
             if window is None
@@ -172,7 +172,7 @@ class RunningJob:
             workers=[one for number, one in job.members.workers().items() if number in live],
             replicas=replica_heartbeats(job),
             absent=absent,
-            leaders={shard: led.seat.name for shard, led in job.leaders.all().items()},
+            leaders={shard: led.instance.name for shard, led in job.leaders.all().items()},
             standby_faults=standby_faults(self.coordinator),
             joined=None if joining is None else joining.counts,
             joining=joining,
@@ -240,7 +240,7 @@ class RunningJob:
             window_auc=summary.get("window_auc"),
             window_log_loss=summary.get("window_log_loss"),
             rmse=summary.get("rmse"),
-            ranking={} if ranking is None else ranking.figures(),
+            ranking={} if ranking is None else ranking.metrics(),
             rows=sum(table.rows for table in tables),
             rows_admitted=sum(table.rows_admitted for table in tables),
             rows_expired=sum(table.rows_expired for table in tables),
@@ -271,7 +271,7 @@ class RunningJob:
         known = {one.shard: one for one in shard_statuses(self.coordinator)}
         for shard, led in self.coordinator.job.leaders.all().items():
             with suppress(PsError):
-                now = led.seat.port.hello().status
+                now = led.instance.port.hello().status
                 if now is not None:
                     known[shard] = now
         return self.progress([*known.values()], ended=ended, stopped=not ended)
@@ -280,7 +280,7 @@ class RunningJob:
         """Return a hash of all shards' state. Equal digests mean bit-identical models."""
         digest = xxhash.xxh3_128()
         for _, led in sorted(self.coordinator.job.leaders.all().items()):
-            digest.update(led.seat.port.digest().encode())
+            digest.update(led.instance.port.digest().encode())
         return digest.hexdigest()
 
 

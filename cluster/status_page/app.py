@@ -59,13 +59,13 @@ class StatusApp:
         self._tokens = tokens
 
     def __call__(self, request: web.BaseRequest) -> web.Response:
-        response = self._refusal(request)
+        response = self._rejection(request)
         if response is None:
-            response = self._answer(request)
+            response = self._respond(request)
         response.headers.update(_HEADERS)
         return response
 
-    def _answer(self, request: web.BaseRequest) -> web.Response:
+    def _respond(self, request: web.BaseRequest) -> web.Response:
         path = request.path
         if request.method not in ("GET", "HEAD"):
             return _text(
@@ -93,7 +93,7 @@ class StatusApp:
             "not found; the paths are /, /status.json, /metrics, /grafana.json and /alerts.yml",
         )
 
-    def _refusal(self, request: web.BaseRequest) -> web.Response | None:
+    def _rejection(self, request: web.BaseRequest) -> web.Response | None:
         """Return an error response if the request is not authorized, else None."""
         if self._tokens is None:
             # Check the Host header to prevent DNS rebinding.
@@ -105,17 +105,17 @@ class StatusApp:
                 HTTPStatus.FORBIDDEN,
                 "open the status page as localhost, or set status_page.tokens to allow other host names",
             )
-        refusal = self._tokens.refusal(_token(request.headers.get("Authorization", "")))
-        if refusal is None:
+        rejection = self._tokens.rejection(_token(request.headers.get("Authorization", "")))
+        if rejection is None:
             return None
-        if refusal.retry_after_s is not None:
-            return _text(HTTPStatus.TOO_MANY_REQUESTS, refusal.why)
+        if rejection.retry_after_s is not None:
+            return _text(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
         # This header makes browsers prompt for a user name and a password.
-        asked = (
+        requested = (
             "WWW-Authenticate",
             'Basic realm="Enter any user name, and the token as the password"',
         )
-        return _text(HTTPStatus.UNAUTHORIZED, refusal.why, asked)
+        return _text(HTTPStatus.UNAUTHORIZED, rejection.why, requested)
 
 
 def _token(authorization: str) -> bytes:

@@ -50,9 +50,9 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
         elif (one.kind, cause.kind) not in _MEANT:
             followers.setdefault(id(cause), []).append(one)
 
-    def told(problem: Problem, cause: str) -> Iterator[Problem]:
+    def reported(problem: Problem, cause: str) -> Iterator[Problem]:
         """Yield a problem and then its effects. Each problem has at most one cause, so none repeats."""
-        after = [list(told(one, problem.text)) for one in followers.get(id(problem), ())]
+        after = [list(reported(one, problem.text)) for one in followers.get(id(problem), ())]
         levels = [problem.level, *(one.level for some in after for one in some)]
         advice = "" if cause else problem.advice
         yield replace(problem, level=min(levels, key=LEVELS.index), advice=advice, cause=cause)
@@ -60,7 +60,9 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
             yield from some
 
     return [
-        one for some in sorted((list(told(one, "")) for one in roots), key=_rank) for one in some
+        one
+        for some in sorted((list(reported(one, "")) for one in roots), key=_rank)
+        for one in some
     ]
 
 

@@ -14,7 +14,7 @@ from trilith.cluster.worker_skew import WorkerSkew
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.status_page.history import History, Series
+    from trilith.cluster.status_page.history import SampleSeries, StatusHistory
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
@@ -23,7 +23,7 @@ _DIGITS = 5
 
 
 def document(
-    job: JobSnapshot, history: History, incidents: Incidents, after_s: float, *, coarse: bool
+    job: JobSnapshot, history: StatusHistory, incidents: Incidents, after_s: float, *, coarse: bool
 ) -> bytes:
     """Encode the job's state and its history after `after_s`, from the last half hour or (`coarse`) day."""
     status, lately = job.status, history.lately
@@ -69,8 +69,8 @@ def document(
                 "age_s": one.status.age_s,
                 "staleness_s": max(one.counts.staleness_by_shard_s.values(), default=None),
                 "staleness_p99_s": one.status.staleness_p99_s,
-                "answered": one.counts.requests.answered,
-                "failed": one.counts.requests.calls - one.counts.requests.answered,
+                "answered": one.counts.requests.responded,
+                "failed": one.counts.requests.calls - one.counts.requests.responded,
                 "unused_impressions": one.counts.requests.unused_impressions,
                 "error": one.status.last_error,
             }
@@ -115,7 +115,7 @@ def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
     return list(found.values())
 
 
-def _history(series: Series) -> dict[str, Any]:
+def _history(series: SampleSeries) -> dict[str, Any]:
     columns: Sequence[Sequence[float]] = series.columns.T.tolist()
     return {
         "every_s": series.every_s,

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.cluster.status_page.trainers import answers_itself
-from trilith.serving.server.request_counts import RequestCounts, together
+from trilith.cluster.status_page.trainers import is_own_model_live
+from trilith.serving.server.request_counts import RequestCounts, sum_counts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -46,7 +46,7 @@ class Sample(NamedTuple):
 _UNKNOWN = Sample(*[float("nan")] * len(Sample._fields))
 
 
-class Series(NamedTuple):
+class SampleSeries(NamedTuple):
     """Samples over time: n wall-clock times, and float32[n, len(Sample._fields)] values."""
 
     every_s: float
@@ -54,8 +54,8 @@ class Series(NamedTuple):
     columns: F32
 
 
-class History:
-    """The sample history of one job. Only one thread may call note(), but any thread may read."""
+class StatusHistory:
+    """The sample history of one job. Only one thread may call record(), but any thread may read."""
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
@@ -71,7 +71,7 @@ class History:
     def lately(self) -> RequestCounts:
         """The Predict requests of the last half minute."""
         with self._changing:
-            return together(requests for _, requests in self._lately)
+            return sum_counts(requests for _, requests in self._lately)
 
     @property
     def latest(self) -> Sample:
@@ -79,7 +79,7 @@ class History:
         with self._changing:
             return self._fine[-1][1] if self._fine else _UNKNOWN
 
-    def note(self, job: JobSnapshot) -> None:
+    def record(self, job: JobSnapshot) -> None:
         """Add a sample of the job. Times must increase."""
         now_s = round(job.status.now_us / 1e6, 2)  # the precision that clients see
         span_s = 0.0 if self._before_s is None else now_s - self._before_s
@@ -97,7 +97,7 @@ class History:
                 latest = list(self._fine)[-_FINE_PER_COARSE:]
                 self._coarse.append((now_s, _mean([one for _, one in latest])))
 
-    def series(self, after_s: float = 0.0, *, coarse: bool = False) -> Series:
+    def series(self, after_s: float = 0.0, *, coarse: bool = False) -> SampleSeries:
         """Return the samples after a time."""
         with self._changing:
             kept = [
@@ -105,7 +105,9 @@ class History:
             ]
         every_s = EVERY_S * _FINE_PER_COARSE if coarse else EVERY_S
         columns = np.array([one for _, one in kept], np.float32)
-        return Series(every_s, [at for at, _ in kept], columns.reshape(-1, len(Sample._fields)))
+        return SampleSeries(
+            every_s, [at for at, _ in kept], columns.reshape(-1, len(Sample._fields))
+        )
 
     def _requests_per_s(self) -> float:
         with self._changing:
@@ -121,7 +123,7 @@ class History:
         """
         known = {(one.replica, one.process): one.counts.requests for one in job.replicas}
         heard = {replica for replica, _ in self._requests}
-        new = together(
+        new = sum_counts(
             counts.since(self._requests.get((replica, process), RequestCounts()))
             for (replica, process), counts in known.items()
             if replica in heard
@@ -147,7 +149,7 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
                 for seconds in (*one.counts.staleness_by_shard_s.values(), one.status.age_s)
                 if one.counts.staleness_by_shard_s
                 and seconds is not None
-                and answers_itself(status)
+                and is_own_model_live(status)
             ),
             default=float("nan"),
         ),

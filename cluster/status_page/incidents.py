@@ -32,16 +32,16 @@ class Incidents:
         self._changing = threading.Lock()
         self._kept: deque[Incident] = deque(maxlen=_MOST)
 
-    def beside(self, say: Callable[[str], None]) -> Callable[[str], None]:
+    def beside(self, notify: Callable[[str], None]) -> Callable[[str], None]:
         """Wrap a message callback so that its messages are also recorded here."""
 
-        def note_and_say(message: str) -> None:
-            self.note(message)
-            say(message)
+        def record_and_notify(message: str) -> None:
+            self.record(message)
+            notify(message)
 
-        return note_and_say
+        return record_and_notify
 
-    def note(self, message: str) -> None:
+    def record(self, message: str) -> None:
         now_us, text = self._clock.now_us(), str(message)
         with self._changing:
             if self._kept and self._kept[-1].text == text:

@@ -129,7 +129,9 @@ def _kinds(found: Sequence[Problem]) -> Iterable[tuple[str, str, str]]:
 def _processes(job: JobSnapshot) -> list[str]:
     wanted = job.wanted
     names = [
-        f"shard-{s}.{seat}" for s in range(wanted.shards) for seat in range(1 + wanted.standbys)
+        f"shard-{s}.{instance}"
+        for s in range(wanted.shards)
+        for instance in range(1 + wanted.standbys)
     ]
     names += [f"worker-{number}" for number in range(wanted.workers)]
     names += [f"replica-{number}" for number in range(wanted.replicas)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
-from trilith.cluster.status_page.trainers import answers_itself
+from trilith.cluster.status_page.trainers import is_own_model_live
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -54,10 +54,10 @@ def of_processes(job: JobSnapshot) -> Iterator[Problem]:
                 "replica",
             )
         elif kind == "shard":
-            yield _of_seat(job, name, int(place.partition(".")[0]), why)
+            yield _of_instance(job, name, int(place.partition(".")[0]), why)
 
 
-def _of_seat(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
+def _of_instance(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
     leader = job.leaders.get(shard)
     if leader is not None and leader != name:
         advice = "its shard keeps running, and it rejoins as a standby"
@@ -147,7 +147,7 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
 def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
     """Return the age of the oldest weights if they are stale, else None."""
     # If another model is promoted, the job's own weights are not served.
-    if status.phase not in _PUBLISHING or not answers_itself(status):
+    if status.phase not in _PUBLISHING or not is_own_model_live(status):
         return None
     stale = [one for one in ready if (one.status.age_s or 0.0) > _STALE_S]
     if status.phase == "finished":

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.base.rpc.tokens import Tokens
 from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
-from trilith.cluster.status_page.history import EVERY_S, History
+from trilith.cluster.status_page.history import EVERY_S, StatusHistory
 from trilith.cluster.status_page.metrics import JobMetrics
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class StatusPage:
         """`take` returns a job snapshot. Raises AdminStartError for a bad address, SpecError for tokens or TLS."""
         self._take = take
         self._incidents = incidents
-        self._history = History()
+        self._history = StatusHistory()
         self._latest = take()
         registry = CollectorRegistry()
         registry.register(JobMetrics(lambda: self._latest))
@@ -55,7 +55,7 @@ class StatusPage:
         except PortUnavailableError as error:
             raise AdminStartError(f"the status page's address {error}") from error
         scheme = "http" if plan.tls is None else "https"
-        self.url = f"{scheme}://{joined(plan.host, self._server.port)}"
+        self.url = f"{scheme}://{join_host_port(plan.host, self._server.port)}"
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._look, name="status-page", daemon=True)
         self._thread.start()
@@ -74,7 +74,7 @@ class StatusPage:
         while not self._closed.wait(EVERY_S):
             try:
                 self._latest = self._take()
-                self._history.note(self._latest)
+                self._history.record(self._latest)
             except Exception:
                 # A failure of the page must not affect the job.
                 logger.exception("the status page could not read the job's state; retrying")

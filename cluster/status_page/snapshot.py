@@ -13,14 +13,14 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.cluster.diagnosis import Underperformance
     from trilith.ingest.joiner.records import JoinCounts
-    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.ingest.joiner.status import JoinState
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DesiredProcesses:
     """The desired numbers of a job's processes. `standbys` is per shard."""
 
     shards: int
@@ -40,7 +40,7 @@ class JobSnapshot:
     """
 
     status: JobStatus
-    wanted: Wanted
+    wanted: DesiredProcesses
     window_positives: float = 0.0
     tables: Mapping[int, Sequence[TableStatus]] = field(default_factory=dict)
     workers: Sequence[WorkerHeartbeat] = ()
@@ -53,7 +53,7 @@ class JobSnapshot:
     absent: Mapping[str, str] = field(default_factory=dict)
     leaders: Mapping[int, str] = field(default_factory=dict)
     standby_faults: Mapping[int, str] = field(default_factory=dict)
-    joining: JoinStanding | None = None
+    joining: JoinState | None = None
     is_replaced: bool = False
     lately: RequestCounts = field(default_factory=RequestCounts)
     underperformance: Underperformance | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cluster.coordinator.reports import Problem
 
 if TYPE_CHECKING:
@@ -19,17 +19,17 @@ def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
     for model in job.status.models:
         if model.name == job.status.job or (model.label != "live" and not model.share):
             continue
-        yield from _of_answering(job.status, model)
+        yield from _of_serving(job.status, model)
         if model.trainer is not None:
             yield from _of_trainer(job.status, model, model.trainer)
 
 
-def answers_itself(status: JobStatus) -> bool:
+def is_own_model_live(status: JobStatus) -> bool:
     """Return whether the job's own model is the live one."""
     return not status.models or status.models[0].name == status.job
 
 
-def _of_answering(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
+def _of_serving(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
     others = max((one.ready for one in status.models), default=0)
     if model.label == "live" and model.ready < others:
         yield Problem(
@@ -48,7 +48,7 @@ def _of_answering(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
 def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iterator[Problem]:
     named, job = _named(model), f"the job {trainer.job}"
     process = f"process {trainer.pid} on {trainer.host}"
-    silent = "" if trainer.silent_s is None else f" for {figures.span(trainer.silent_s)}"
+    silent = "" if trainer.silent_s is None else f" for {formatting.span(trainer.silent_s)}"
     start = f"start {trainer.job} again"
     if model.label == "live":
         start += f", or switch back with: trilith promote {status.job}"
@@ -62,7 +62,7 @@ def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iter
                 "trainer",
             )
         case "ended":
-            at = figures.instant(trainer.ended_us)
+            at = formatting.instant(trainer.ended_us)
             text = f"{named} is no longer training: {job} ended at {at} UTC"
             yield Problem("warning", text, f"check its log; {start}", "trainer")
         case "silent":

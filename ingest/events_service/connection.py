@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from trilith.base.rpc.addresses import why_unreached
+from trilith.base.rpc.addresses import explain_connection_failure
 from trilith.base.rpc.metadata import RETRY_KEY
 from trilith.base.rpc.tls import open_channel
-from trilith.base.rpc.tokens import OwnToken
+from trilith.base.rpc.tokens import ClientToken
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,7 +55,7 @@ class EventsAddress:
     ) -> None:
         """`target` is host:port. `token` is a token or the path of a token file. Raises SpecError."""
         self.target = target
-        self._token = OwnToken(token)
+        self._token = ClientToken(token)
         self._tls = tls
 
     @property
@@ -70,7 +70,7 @@ class EventsAddress:
 def reason_of(call: Any) -> str:
     """Return a human-readable reason for a failed call."""
     details: str = call.details() or ""
-    why = why_unreached(details)
+    why = explain_connection_failure(details)
     return f"the service is unreachable ({why})" if why else f"{call.code().name}: {details}"
 
 

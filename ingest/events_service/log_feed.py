@@ -82,7 +82,7 @@ class LogFeed:
         return self._is_at_end and not self._received
 
     @property
-    def has_answered(self) -> bool:
+    def has_responded(self) -> bool:
         """Whether the service reported the end of the log and has been reachable since."""
         return self._is_at_end and not self._is_away
 
@@ -121,7 +121,7 @@ class LogFeed:
                 if call.code() in FINAL:
                     self._fail(call.details())
                     return
-                self._note_away(reason_of(call))
+                self._record_away(reason_of(call))
                 pause_s = random.uniform(0, bound_s)  # noqa: S311  # jitter
                 self._closed.wait(max(pushback_s(call), pause_s))
                 bound_s = min(2 * bound_s, _LONGEST_PAUSE_S)
@@ -158,7 +158,7 @@ class LogFeed:
                 self._next = self._received[-1].end
             self._changed.notify_all()
 
-    def _note_away(self, why: str) -> None:
+    def _record_away(self, why: str) -> None:
         with self._changed:
             if not self._is_away:
                 self._is_away = True

@@ -30,7 +30,7 @@ _MOST_OBJECTS = 1_000_000
 # request may have a fixed number of cells, or a multiple of the values that it sent.
 _CELLS, _CELLS_A_VALUE = 1_000_000, 100
 
-_REFUSALS = (msgspec.MsgspecError, UnicodeError, RecursionError)
+_REJECTIONS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 _ARROW_ERRORS = (pa.ArrowException, struct.error, OSError, ValueError, TypeError)
 _OBJECTS = msgspec.json.Decoder(dict[str, Any])
 _MAPS = msgspec.msgpack.Decoder(list[dict[str, Any]])
@@ -53,7 +53,7 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
             try:
                 _check_count(_array_size(request.msgpack))
                 records = columns_of(_MAPS.decode(request.msgpack))
-            except _REFUSALS as error:
+            except _REJECTIONS as error:
                 raise RecordsError(
                     f"msgpack: expected an array of maps with string keys: {error}"
                 ) from error
@@ -114,7 +114,7 @@ def _is_number(kind: pa.DataType) -> bool:
 def _objects(data: bytes) -> list[dict[str, Any]]:
     try:
         return _OBJECTS.decode_lines(data)
-    except _REFUSALS:
+    except _REJECTIONS:
         found = []
         for number, line in enumerate(data.split(b"\n"), start=1):
             if line.strip():
@@ -128,7 +128,7 @@ def _objects(data: bytes) -> list[dict[str, Any]]:
 def _object(line: bytes) -> dict[str, Any] | str:
     try:
         value: dict[str, Any] = _OBJECTS.decode(line)
-    except _REFUSALS:
+    except _REJECTIONS:
         return parsed_object(line)
     return value
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from trilith.base.rpc.addresses import host_of, joined
+from trilith.base.rpc.addresses import host_of, join_host_port
 from trilith.base.rpc.certificates import to_own_server
 from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tokens import first_of
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # A file in the streams folder with the service's host:port. No stream can have this name.
-SIGNPOST = ".service"
+ADDRESS_FILE = ".service"
 _AGAIN_S = 0.05
 # The timeout of one attempt. A slower service is hung and may have been replaced.
 _TRY_S = 5.0
@@ -55,31 +55,31 @@ class RelayError(SinkError):
         super().__init__(message)
 
 
-def put_up_signpost(section: EventsServiceSection, address: str) -> None:
+def publish_address(section: EventsServiceSection, address: str) -> None:
     """Write the service's address to the streams folder, so that other processes can find it."""
     host, _, port = address.rpartition(":")
     if host != section.listen.rpartition(":")[0]:
         # The service listens on all addresses. Other containers cannot resolve this host's name.
         with suppress(OSError, UnicodeError):
-            address = joined(socket.gethostbyname(host_of(address)), int(port))
-    new = section.folder / f"{SIGNPOST}.new"
+            address = join_host_port(socket.gethostbyname(host_of(address)), int(port))
+    new = section.folder / f"{ADDRESS_FILE}.new"
     try:
         section.folder.mkdir(parents=True, exist_ok=True)
         new.write_text(address)
-        new.replace(section.folder / SIGNPOST)
+        new.replace(section.folder / ADDRESS_FILE)
     except OSError as error:
         logger.warning("cannot publish the events address; events.listen will be used: %s", error)
 
 
-def _signposted(folder: Path) -> str | None:
+def _published_address(folder: Path) -> str | None:
     try:
-        return (folder / SIGNPOST).read_text().strip() or None
+        return (folder / ADDRESS_FILE).read_text().strip() or None
     except (OSError, UnicodeError):
         return None
 
 
 @dataclass(frozen=True, slots=True)
-class _Way:
+class _Connection:
     address: EventsAddress
     channel: grpc.Channel
     append: Any
@@ -96,7 +96,7 @@ class EventsRelay:
         self._clock = clock
         self._target = target
         self._finding = threading.Lock()
-        self._way: _Way | None = None
+        self._way: _Connection | None = None
         # The idle producers, each with its last sequence number.
         self._producers: list[tuple[str, int]] = []
         self._closed = threading.Event()
@@ -149,7 +149,7 @@ class EventsRelay:
             metadata = way.address.metadata if token is None else credentials(token)
             wait_s = _AGAIN_S
             try:
-                answer: pb.AppendResponse = way.append(
+                respond: pb.AppendResponse = way.append(
                     request, timeout=min(left_s, _TRY_S), metadata=metadata
                 )
             except ValueError:  # gRPC raises this if another thread has closed the channel
@@ -164,7 +164,7 @@ class EventsRelay:
                         call.code().name, call.details() or "", pushback_s(call) or None
                     ) from error
             else:
-                return answer
+                return respond
             self._closed.wait(wait_s)
             way = self._find()
         raise RelayError(
@@ -173,9 +173,9 @@ class EventsRelay:
             f"{timeout_s:.3g} s: {why}",
         )
 
-    def _find(self) -> _Way:
+    def _find(self) -> _Connection:
         section = self._section
-        target = self._target or _signposted(section.folder) or section.listen
+        target = self._target or _published_address(section.folder) or section.listen
         with self._finding:
             way = self._way
             if way is None or (way.address.target != target and not self._closed.is_set()):
@@ -185,5 +185,5 @@ class EventsRelay:
                 channel = address.open()
                 if way is not None:
                     way.channel.close()
-                way = self._way = _Way(address, channel, pb_grpc.EventsStub(channel).Append)
+                way = self._way = _Connection(address, channel, pb_grpc.EventsStub(channel).Append)
             return way

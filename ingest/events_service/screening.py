@@ -16,7 +16,7 @@ from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, UNUSED, VALUE
 from trilith.model.arrow import empty_text, nulls, plain
 from trilith.model.errors import FeatureError
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.numbers import numbers_of
 from trilith.model.time_units import is_wrong_unit, wrong_unit_message
 from trilith.model.values import shown, texts
@@ -35,7 +35,7 @@ _FIELDS_SHOWN = 10
 _IF_INTENDED = "if another program reads this stream, add it to events.other_streams"
 
 
-class Unusable(NamedTuple):
+class UnusableRecords(NamedTuple):
     """The records of an append that are unusable for the same reason.
 
     `rows` is a mask, and `reason` describes the first record. If `is_quarantined`, the job counts them.
@@ -91,7 +91,7 @@ def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> s
 
 def unusable_records(
     stream: str, records: pa.RecordBatch, rules: StreamRules | None, now_us: int
-) -> list[Unusable]:
+) -> list[UnusableRecords]:
     """Find the records that cannot be used. rules: None if the service belongs to no job."""
     source, join = (None, None) if rules is None else (rules.source, rules.join)
     if join is not None and stream == join.actions:
@@ -105,16 +105,16 @@ def unusable_records(
     return [one for one in found if one.rows.any()]
 
 
-def _wrong_units(records: pa.RecordBatch) -> Iterator[Unusable]:
+def _wrong_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
     if TIME not in records.schema.names or pt.is_temporal(plain(records[TIME]).type):
         return
     times_us, is_number = event_times(records, AFTER_ALL)
     wrong = is_number & is_wrong_unit(times_us)
     if wrong.any():
-        yield Unusable(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
+        yield UnusableRecords(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
 
 
-def _of_source(records: pa.RecordBatch, rules: SourceRules) -> Iterator[Unusable]:
+def _of_source(records: pa.RecordBatch, rules: SourceRules) -> Iterator[UnusableRecords]:
     names = records.schema.names
     yield from _misspelled(records, rules.columns)
     if rules.required:
@@ -124,27 +124,27 @@ def _of_source(records: pa.RecordBatch, rules: SourceRules) -> Iterator[Unusable
             f"found the fields {_fields(records)}. Send the records themselves, not an object that wraps them"
         )
         has_column = any(name in names for name in rules.required)
-        yield Unusable(missing, reason.partition(";")[0] if has_column else reason, True)
+        yield UnusableRecords(missing, reason.partition(";")[0] if has_column else reason, True)
     has_features = any(_holder(records, name) for name in rules.features)
     if rules.features and not has_features and {*names} - rules.columns - {TIME}:
         wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
         reason = f"no field is a feature of the job; found {_fields(records)}, but the features read {wanted}"
-        yield Unusable(np.ones(records.num_rows, np.bool_), reason)
+        yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
     if rules.event_time is not None:
         yield from _of_event_times(records, rules.event_time)
 
 
-def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Unusable]:
+def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
     everything = np.ones(records.num_rows, np.bool_)
     if spec.column not in records.schema.names:
         if _holder(records, spec.column) is None:
-            yield Unusable(everything, f"the event time {spec.column!r} is missing", True)
+            yield UnusableRecords(everything, f"the event time {spec.column!r} is missing", True)
         return
-    rows = Rows(records, np.empty(0, np.int64))
+    rows = InputRows(records, np.empty(0, np.int64))
     try:
         times_us = spec.extract(rows)
     except FeatureError as error:
-        yield Unusable(everything, str(error), True)
+        yield UnusableRecords(everything, str(error), True)
         return
     if (spec.column, spec.format) == (TIME, "us"):
         yield from _wrong_units(records)
@@ -152,22 +152,24 @@ def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Un
         wrong = everything & is_wrong_unit(times_us)
         value = _first(records, spec.column, wrong)
         reason = f"{spec.column} is {value}, which is in 1970 with event_time.unit {spec.format}; send it in that unit"
-        yield Unusable(wrong, reason)
+        yield UnusableRecords(wrong, reason)
     if rows.rejections:
         unreadable = np.zeros(records.num_rows, np.bool_)
         unreadable[list(rows.rejections)] = True
         reason = rows.rejections[min(rows.rejections)].reason
-        yield Unusable(unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", True)
+        yield UnusableRecords(
+            unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", True
+        )
 
 
 def _of_joined(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool
-) -> Iterator[Unusable]:
+) -> Iterator[UnusableRecords]:
     """Check the keys and times of impressions or actions. joined: bool[n], the records that the joiner uses."""
     yield from _wrong_units(records)
     found = [*_misspelled(records, (REQUEST, ITEM, TIME))]
     reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_fields(records)}"
-    found.append(Unusable(_missing(records, REQUEST), reason))
+    found.append(UnusableRecords(_missing(records, REQUEST), reason))
     times_us, is_number = event_times(records, AFTER_ALL)
     for rows, problem in (
         (~is_number, "is not a number; send microseconds since the Unix epoch"),
@@ -177,45 +179,51 @@ def _of_joined(
             "is more than join.max_ahead in the future; correct the sender's clock, or omit the time",
         ),
     ):
-        found.append(Unusable(rows, f"{TIME} {_first(records, TIME, rows & joined)} {problem}"))
+        found.append(
+            UnusableRecords(rows, f"{TIME} {_first(records, TIME, rows & joined)} {problem}")
+        )
     yield from (one._replace(rows=one.rows & joined) for one in found)
 
 
-def _of_actions(records: pa.RecordBatch, rules: JoinRules, now_us: int) -> Iterator[Unusable]:
+def _of_actions(
+    records: pa.RecordBatch, rules: JoinRules, now_us: int
+) -> Iterator[UnusableRecords]:
     joined = ~_is_action(records, rules.other_actions)
     yield from _of_joined(records, rules, now_us, joined)
     yield from _misspelled(records, (ACTION, VALUE))
     unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED})
     names = ", ".join(sorted(rules.label_actions))
     missing = _missing(records, ACTION)
-    yield Unusable(missing, f"{ACTION} is missing; send one of: {names}")
+    yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
         f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)!r}; send one of: "
         f"{names}, or add it to events.other_actions to store it without training on it"
     )
-    yield Unusable(unknown & ~missing, reason)
+    yield UnusableRecords(unknown & ~missing, reason)
     if VALUE in records.schema.names:
         values = numbers_of(records[VALUE])
         rows = joined & ~values.missing & ~np.isfinite(values.values)
-        yield Unusable(rows, f"{VALUE} {_first(records, VALUE, rows)} is not a finite number")
+        yield UnusableRecords(
+            rows, f"{VALUE} {_first(records, VALUE, rows)} is not a finite number"
+        )
     if rules.item is not None:
         yield from _of_items(records, rules, joined)
 
 
-def _of_items(records: pa.RecordBatch, rules: JoinRules, joined: Bool) -> Iterator[Unusable]:
+def _of_items(records: pa.RecordBatch, rules: JoinRules, joined: Bool) -> Iterator[UnusableRecords]:
     missing = _missing(records, ITEM)
     reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
-    yield Unusable(joined & missing & ~_is_action(records, {UNUSED}), reason)
+    yield UnusableRecords(joined & missing & ~_is_action(records, {UNUSED}), reason)
     if rules.item == "position" and ITEM in records.schema.names:
         rows = joined & ~missing & ~np.isfinite(numbers_of(records[ITEM]).values)
         reason = (
             f"{ITEM} {_first(records, ITEM, rows)} is not a position in the request; send the position, from 0, "
             "or set serve.impressions.item to the feature with the item IDs"
         )
-        yield Unusable(rows, reason)
+        yield UnusableRecords(rows, reason)
 
 
-def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[Unusable]:
+def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[UnusableRecords]:
     """Find records that have a needed field only in another spelling, such as userId for user_id."""
     by_letters = {folded(name): name for name in wanted}
     for name in records.schema.names:
@@ -224,7 +232,9 @@ def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[Un
             rows = ~_missing(records, name)
             if right != TIME:  # every record has at least its arrival time by now
                 rows &= _missing(records, right)
-            yield Unusable(rows, f"the job does not read the field {name!r}; name it {right!r}")
+            yield UnusableRecords(
+                rows, f"the job does not read the field {name!r}; name it {right!r}"
+            )
 
 
 def _holder(records: pa.RecordBatch, name: str) -> str | None:

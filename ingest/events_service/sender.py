@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import grpc
 import pyarrow as pa
 
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest.arrow import concatenated, encoded, in_parts
 from trilith.ingest.errors import AppendError, RecordsError
@@ -53,10 +53,10 @@ class SenderSettings:
 
 
 class _Failure(NamedTuple):
-    """Why a request was abandoned. If `is_refusal`, the service certainly stored none of it."""
+    """Why a request was abandoned. If `is_rejection`, the service certainly stored none of it."""
 
     reason: str
-    is_refusal: bool = False
+    is_rejection: bool = False
 
 
 class Sender:
@@ -183,7 +183,7 @@ class Sender:
                     lost, why = lost + outcome.skipped, outcome.warning
                 continue
             self._producer, self._sequence = self._new_id(), 0
-            if outcome.is_refusal and len(batches) > 1 and part.num_rows == records.num_rows:
+            if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each batch may be accepted on its own.
                 each = [self._sent([batch]) for batch in batches]
                 return sum(count for count, _ in each), max(why for _, why in each)
@@ -200,7 +200,7 @@ class Sender:
             # A request mixes the records of many calls, so an unusable one must not fail the others.
             on_unusable=pb.AppendRequest.SKIP,
         )
-        attention = Attention(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
+        attention = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
         bound_s, before, is_first = _FIRST_PAUSE_S, None, True
         while not self._stopped.is_set():
             left_s = self._settings.timeout_s - attention.look()
@@ -214,7 +214,7 @@ class Sender:
                     reason = before  # the last attempt may have been too short to find the cause
                 before = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
-                    return _Failure(reason, is_refusal=is_first)
+                    return _Failure(reason, is_rejection=is_first)
                 is_first = False
                 pause_s = max(pushback_s(call), random.uniform(0, bound_s))  # noqa: S311  # jitter
                 if pause_s >= left_s:

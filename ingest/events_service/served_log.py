@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # How long other partitions wait for a slow log.
-_PATIENCE_S = 1.0
+_TIMEOUT_S = 1.0
 # The timeout of a call, and how long to wait for an unreachable service when its data is required.
-_ANSWER_S, _AWAY_S = 5.0, 60.0
+_CALL_TIMEOUT_S, _AWAY_S = 5.0, 60.0
 
 
 class ServedLogSource:
@@ -65,7 +65,7 @@ class ServedLogSource:
         self._away_s = away_s
         self._stub: Any = pb_grpc.EventsStub(address.open())
         self._names = LogNames()
-        self._is_told = False
+        self._is_reported = False
         # Guards the feeds, and is notified whenever they receive data.
         self._changed = threading.Condition()
         self._feeds: set[LogFeed] = set()
@@ -81,11 +81,11 @@ class ServedLogSource:
             try:
                 self._find(0.0)
             except SourceError as error:
-                if not self._is_told:
+                if not self._is_reported:
                     logger.warning("%s", error)
-                self._is_told = True
+                self._is_reported = True
             else:
-                self._is_told = False
+                self._is_reported = False
         return self._names.in_order()
 
     def recognise(self, known: Collection[str]) -> list[str]:
@@ -104,7 +104,7 @@ class ServedLogSource:
             offsets[identity] = first + offset
         request = pb.KeepRequest(stream=self._stream, consumer=consumer, offsets=offsets)
         try:
-            self._stub.Keep(request, timeout=_ANSWER_S, metadata=self._address.metadata)
+            self._stub.Keep(request, timeout=_CALL_TIMEOUT_S, metadata=self._address.metadata)
         except grpc.RpcError as error:
             raise SinkError(
                 f"could not tell the events service at {self._address.target} which records of "
@@ -146,8 +146,8 @@ class ServedLogSource:
             self._feeds.add(feed)
         try:
             while True:
-                patience_s = _PATIENCE_S if follow else self._away_s
-                received = feed.take(patience_s, awaits_service=not follow)
+                timeout_s = _TIMEOUT_S if follow else self._away_s
+                received = feed.take(timeout_s, awaits_service=not follow)
                 for chunk in self._chunks(partition, begin, received):
                     begin = chunk.span.end
                     yield chunk
@@ -156,7 +156,7 @@ class ServedLogSource:
                 if feed.failure is not None:
                     raise SourceError(partition, begin, feed.failure)
                 if follow:
-                    yield quiet_chunk(partition, begin, is_silent=not feed.has_answered)
+                    yield quiet_chunk(partition, begin, is_silent=not feed.has_responded)
                 elif feed.is_at_end:
                     return
                 else:
@@ -212,7 +212,7 @@ class ServedLogSource:
         try:
             found: pb.DescribeResponse = self._stub.Describe(
                 pb.DescribeRequest(stream=self._stream),
-                timeout=max(away_s, _ANSWER_S),
+                timeout=max(away_s, _CALL_TIMEOUT_S),
                 wait_for_ready=away_s > 0,
                 metadata=self._address.metadata,
             )

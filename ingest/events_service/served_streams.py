@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 # How often an idle read checks whether its client has gone.
-_LOOK_S = 0.1
+_POLL_S = 0.1
 # The maximum size of a message, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 
@@ -65,7 +65,7 @@ class ServedStreams:
         partition = partition_name(request.stream, request.identity, 0)
         # This is a generator, although the Source protocol does not promise that.
         chunks: Any = source.read(partition, request.offset)
-        is_told = False
+        is_reported = False
         with closing(chunks):
             for chunk in chunks:
                 if chunk.skipped:
@@ -75,11 +75,11 @@ class ServedStreams:
                     for part in in_parts(chunk.columns, _MOST_BYTES):
                         yield pb.ReadResponse(offset=offset, arrow=encoded(part))
                         offset += part.num_rows
-                elif not is_told:
+                elif not is_reported:
                     yield pb.ReadResponse(offset=chunk.span.end)
                 else:
-                    source.wait(_LOOK_S)
-                is_told = chunk.is_quiet
+                    source.wait(_POLL_S)
+                is_reported = chunk.is_quiet
                 if is_over():
                     return
 

@@ -145,7 +145,7 @@ class EventsServer:
         self.streams.take_up()
         while not self._stopping.wait(_SIGN_EVERY_S):
             try:
-                self.streams.give_signs()
+                self.streams.write_heartbeats()
             except SinkError as error:
                 logger.warning("cannot write a stream's watermark: %s", error)
 

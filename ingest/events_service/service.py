@@ -95,13 +95,13 @@ class EventsService(pb_grpc.EventsServicer):
         self, request: pb.AppendRequest, context: grpc.ServicerContext
     ) -> pb.AppendResponse:
         """Append the records of a request, durably."""
-        with self._answering(context), self._room(request.ByteSize()):
+        with self._serving(context), self._room(request.ByteSize()):
             return self._append(request)
 
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
     ) -> pb.DescribeResponse:
-        with self._answering(context):
+        with self._serving(context):
             return self._served.describe(request.stream)
 
     def Read(  # noqa: N802
@@ -111,7 +111,7 @@ class EventsService(pb_grpc.EventsServicer):
 
         The deadline lets gRPC end the call even if the client has stopped reading.
         """
-        with self._answering(context):
+        with self._serving(context):
             if context.time_remaining() > _LONGEST_READ_S:
                 raise _DeadlineError(
                     f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
@@ -127,12 +127,12 @@ class EventsService(pb_grpc.EventsServicer):
     def Keep(  # noqa: N802
         self, request: pb.KeepRequest, context: grpc.ServicerContext
     ) -> pb.KeepResponse:
-        with self._answering(context):
+        with self._serving(context):
             self._served.keep(request)
             return pb.KeepResponse()
 
     @contextmanager
-    def _answering(self, context: grpc.ServicerContext) -> Iterator[None]:
+    def _serving(self, context: grpc.ServicerContext) -> Iterator[None]:
         """Convert an exception to the call's gRPC status."""
         try:
             yield

@@ -35,7 +35,7 @@ WAITING, WRITTEN, ENDED = 0, 1, 2
 _FEWEST = 1 << 14
 
 
-class Chosen(NamedTuple):
+class ChosenActions(NamedTuple):
     """The action selected for each of n impressions and k labels, [n, k]. A delay of -1 means none."""
 
     values: F64
@@ -47,7 +47,7 @@ class Chosen(NamedTuple):
         return self.delays_us >= 0
 
 
-class Entries:
+class JoinEntries:
     """The join table, as parallel arrays with one row per entry. Not thread-safe.
 
     shown_us, segments, places: The impression's event time (or NOT_SHOWN) and where its columns are stored.
@@ -63,7 +63,7 @@ class Entries:
         self.due_us: I64 = np.empty(_FEWEST, np.int64)
         self.segments: I32 = np.empty(_FEWEST, np.int32)
         self.places: I32 = np.empty(_FEWEST, np.int32)
-        self.told: U32 = np.empty(_FEWEST, np.uint32)
+        self.reported: U32 = np.empty(_FEWEST, np.uint32)
         self.tallied: U32 = np.empty(_FEWEST, np.uint32)
         self.phase: U8 = np.empty(_FEWEST, np.uint8)
         self._heads: I32 = np.empty(_FEWEST, np.int32)
@@ -89,7 +89,7 @@ class Entries:
         new = slice(begin, self.used)
         self.shown_us[new] = NOT_SHOWN
         self.due_us[new] = NEVER
-        self.told[new] = self.tallied[new] = 0
+        self.reported[new] = self.tallied[new] = 0
         self.phase[new] = WAITING
         self._heads[new] = -1
         return found
@@ -122,10 +122,10 @@ class Entries:
     def count_actions(self, entries: I32) -> int:
         return int(count_actions(entries, self._heads, self._actions.following))
 
-    def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> Chosen:
+    def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> ChosenActions:
         """Select the action that counts for each entry and label. All entries must have an impression."""
         shape = (len(entries), len(windows_us))
-        chosen = Chosen(np.empty(shape, np.float64), np.empty(shape, np.int64))
+        chosen = ChosenActions(np.empty(shape, np.float64), np.empty(shape, np.int64))
         actions = self._actions
         choose_actions(
             entries,

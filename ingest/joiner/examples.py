@@ -9,66 +9,73 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
-from trilith.ingest.stream.events import ACTED, NOT, SHOWN, TALLY
+from trilith.ingest.stream.events import ACTED, COUNTER, NOT, SHOWN
 from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import I64, Bool
-    from trilith.ingest.joiner.entries import Chosen
+    from trilith.ingest.joiner.entries import ChosenActions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.model.arrow import Column
 
 
 def examples_of(
-    impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, told: Bool, *, corrects: bool
+    impressions: pa.RecordBatch,
+    spec: JoinSpec,
+    chosen: ChosenActions,
+    reported: Bool,
+    *,
+    corrects: bool,
 ) -> pa.RecordBatch:
-    """Add label columns to impressions. Labels are null where `told`, bool[n, k], is False."""
+    """Add label columns to impressions. Labels are null where `reported`, bool[n, k], is False."""
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
-        found, is_told = chosen.found[:, number], told[:, number]
+        found, is_reported = chosen.found[:, number], reported[:, number]
         if label.keep == "occurred":
-            columns[label.name] = _masked(found.astype(np.int8), is_told)
+            columns[label.name] = _masked(found.astype(np.int8), is_reported)
         else:
-            columns[label.name] = _masked(chosen.values[:, number], is_told & found)
+            columns[label.name] = _masked(chosen.values[:, number], is_reported & found)
         if label.delay:
             delays_us = chosen.delays_us[:, number]
-            columns[f"{label.name}_delay_us"] = _masked(delays_us, is_told & found)
+            columns[f"{label.name}_delay_us"] = _masked(delays_us, is_reported & found)
     if spec.corrects:
         columns[CORRECTS] = arrow_array(np.full(rows.num_rows, corrects))
         if SCORE in columns:
             columns[WEIGHT] = _weights(columns, corrects=corrects)
     if spec.tallied is not None:
-        columns[TALLY] = pa.repeat(NOT, rows.num_rows)
+        columns[COUNTER] = pa.repeat(NOT, rows.num_rows)
     return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
 
 
-def tallies_of(
-    impressions: pa.RecordBatch, spec: JoinSpec, chosen: Chosen, at_us: I64, *, shown: bool
-) -> Due:
+def counters_of(
+    impressions: pa.RecordBatch, spec: JoinSpec, chosen: ChosenActions, at_us: I64, *, shown: bool
+) -> DueExamples:
     """Build count-only records, which update statistics but are not trained on.
 
     They record impressions if `shown`, and otherwise the new actions in `chosen`, at the times `at_us`.
     """
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
-    told = np.ones(chosen.delays_us.shape, np.bool_)
-    rows = examples_of(impressions.select(names), spec, chosen, told, corrects=False)
+    reported = np.ones(chosen.delays_us.shape, np.bool_)
+    rows = examples_of(impressions.select(names), spec, chosen, reported, corrects=False)
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns[TIME] = arrow_array(at_us)
-    columns[TALLY] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
-    return Due(pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us)
+    columns[COUNTER] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
+    return DueExamples(
+        pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us
+    )
 
 
-class Due(NamedTuple):
+class DueExamples(NamedTuple):
     """Examples with their due times, int64[n], which ascend except for corrections."""
 
     rows: pa.RecordBatch
     at_us: I64
 
 
-def in_order(found: Sequence[Due]) -> pa.RecordBatch | None:
+def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
     """Merge examples in order of due time. Return None if there are none."""
     if not found:
         return None
@@ -89,9 +96,9 @@ def _weights(columns: Mapping[str, Column], *, corrects: bool) -> Column:
     return arrow_array(weights.astype(np.float32))
 
 
-def _masked(values: Any, told: Bool) -> Column:
-    if told.all():
+def _masked(values: Any, reported: Bool) -> Column:
+    if reported.all():
         return arrow_array(values)
-    masked: Any = pa.array(values, mask=~told)
+    masked: Any = pa.array(values, mask=~reported)
     column: Column = masked
     return column

@@ -28,9 +28,9 @@ _DEPTH = 2
 # How long to wait for an idle source.
 _WAIT_S = 0.02
 # How often to check a source for new partitions.
-_LOOK_EVERY_S = 5.0
+_POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
-_PATIENCE_S = 0.05
+_TIMEOUT_S = 0.05
 # An idle partition responds many times a second. A longer gap is a pause of this process, of the log's
 # process, or of the network.
 _MOMENT_S = 1.0
@@ -52,18 +52,18 @@ class SharedSource(Protocol):
         ...
 
 
-class Taken(NamedTuple):
+class StreamChunk(NamedTuple):
     """A chunk of records and the name of its stream."""
 
     stream: str
     chunk: EventChunk
 
 
-class _Answer(NamedTuple):
+class _Poll(NamedTuple):
     """The result of polling a partition. `taken_us` is the latest event time read before the poll."""
 
     chunk: EventChunk
-    answered_s: float
+    responded_s: float
     taken_us: int
 
 
@@ -90,8 +90,8 @@ class _Partition:
 
     stream: str
     name: str
-    chunks: Prefetcher[_Answer]
-    answered_s: float
+    chunks: Prefetcher[_Poll]
+    responded_s: float
     pauses: list[_Pause]
     newest_us: int = BEFORE_ALL
     next: EventChunk | None = None
@@ -112,21 +112,23 @@ class _Partition:
         reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
-    def hear(self, answer: _Answer) -> None:
+    def hear(self, respond: _Poll) -> None:
         """Record a poll's time and whether it returned records."""
-        passed_s, self.answered_s = answer.answered_s - self.answered_s, answer.answered_s
+        passed_s, self.responded_s = respond.responded_s - self.responded_s, respond.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
             length_us = int(passed_s * 1e6)
-            self.pauses.append(_Pause(length_us, max(self.newest_us, answer.taken_us) + length_us))
-        if answer.chunk.is_quiet:
-            self.vouched_us = answer.taken_us
+            self.pauses.append(_Pause(length_us, max(self.newest_us, respond.taken_us) + length_us))
+        if respond.chunk.is_quiet:
+            self.vouched_us = respond.taken_us
             if self.quiet_from_s is None:
                 self.quiet_from_s = self.listened_s
         else:
-            self.next, self.quiet_from_s = answer.chunk, None
+            self.next, self.quiet_from_s = respond.chunk, None
         for pause in self.pauses:
-            if pause.until_s is None and (answer.chunk.is_quiet or self.newest_us >= pause.past_us):
+            if pause.until_s is None and (
+                respond.chunk.is_quiet or self.newest_us >= pause.past_us
+            ):
                 pause.until_s = self.listened_s + _AGAIN_S
         self.pauses = [
             pause
@@ -135,7 +137,7 @@ class _Partition:
         ]
 
 
-class Inputs:
+class JoinInputs:
     """A reader that merges the partitions of several streams and tracks their watermark. Not thread-safe.
 
     The watermark is the event time up to which all partitions have been read, minus the lateness. A partition
@@ -174,7 +176,7 @@ class Inputs:
             recognise(source, self._positions[stream])
         self.newest_us = newest_us
         self._is_established = newest_us > BEFORE_ALL
-        self._looked_at_s = clock.monotonic_s()
+        self._polled_at_s = clock.monotonic_s()
         self._look()
 
     @property
@@ -203,16 +205,16 @@ class Inputs:
         for one in self._partitions.values():
             one.chunks.close()
 
-    def take(self, timeout_s: float) -> Taken | None:
+    def take(self, timeout_s: float) -> StreamChunk | None:
         """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
         found = self._next(self._clock.monotonic_s() + timeout_s)
         # Check afterwards, so that partitions created during a pause are known before its records are used.
-        is_due = self._clock.monotonic_s() >= self._looked_at_s + _LOOK_EVERY_S
+        is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
         if is_due or any(one.has_new_partitions for one in self._shared.values()):
             self._look()
         return found
 
-    def _next(self, deadline_s: float) -> Taken | None:
+    def _next(self, deadline_s: float) -> StreamChunk | None:
         for one in self._partitions.values():
             self._fill(one, 0.0)
         by_age = sorted(
@@ -222,7 +224,7 @@ class Inputs:
         for one in by_age:
             if one.next is None and one.quiet_from_s is None:
                 # This partition lags the others and is still being read.
-                self._fill(one, _PATIENCE_S)
+                self._fill(one, _TIMEOUT_S)
             if one.next is not None:
                 return self._taken(one, one.next)
         for one in by_age:
@@ -243,7 +245,7 @@ class Inputs:
 
     def _look(self) -> None:
         """Start reading new partitions."""
-        self._looked_at_s = self._clock.monotonic_s()
+        self._polled_at_s = self._clock.monotonic_s()
         for stream, source in self._sources.items():
             for name in source.partitions():
                 if (stream, name) not in self._partitions:
@@ -252,7 +254,7 @@ class Inputs:
                     away_us = self._away_us
                     pauses = [_Pause(away_us, self.newest_us + away_us)] if away_us else []
                     self._partitions[stream, name] = _Partition(
-                        stream, name, chunks, self._looked_at_s, pauses
+                        stream, name, chunks, self._polled_at_s, pauses
                     )
 
     def _fill(self, one: _Partition, timeout_s: float) -> None:
@@ -267,7 +269,7 @@ class Inputs:
             return
         one.hear(found)
 
-    def _taken(self, one: _Partition, chunk: EventChunk) -> Taken:
+    def _taken(self, one: _Partition, chunk: EventChunk) -> StreamChunk:
         one.next = None
         if chunk.written_us is not None:
             # A time that was too far ahead when it was written stays invalid, however late it is read.
@@ -281,16 +283,16 @@ class Inputs:
         one.newest_us = max(one.newest_us, newest_us)
         self.newest_us = max(self.newest_us, one.newest_us)
         shared = self._shared.get(one.stream)
-        return Taken(one.stream, chunk if shared is None else shared.own(chunk))
+        return StreamChunk(one.stream, chunk if shared is None else shared.own(chunk))
 
-    def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Answer]:
+    def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Poll]:
         """Yield a partition's chunks, polling a live source as needed. Runs in a prefetch thread."""
         taken_us = self.newest_us
         for chunk in source.read(partition, begin):
             if self._is_closed:
                 return  # a silent source never yields, so its thread must stop here
             if not chunk.is_silent:
-                yield _Answer(chunk, self._clock.monotonic_s(), taken_us)
+                yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
             if chunk.is_quiet:
                 wait = getattr(source, "wait", None)
                 if wait is not None:

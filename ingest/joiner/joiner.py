@@ -15,24 +15,31 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.arrow import arrow_array, where
-from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, Chosen, Entries
-from trilith.ingest.joiner.examples import Due, examples_of, in_order, tallies_of
+from trilith.ingest.joiner.entries import (
+    ENDED,
+    NOT_SHOWN,
+    WAITING,
+    WRITTEN,
+    ChosenActions,
+    JoinEntries,
+)
+from trilith.ingest.joiner.examples import DueExamples, counters_of, examples_of, in_order
 from trilith.ingest.joiner.keys import in_part, keys_of
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
     UNUSED_ITEM,
     UNUSED_REQUEST,
-    Acted,
     JoinCounts,
-    Shown,
+    NewActions,
+    NewImpressions,
     actions_for,
     event_times,
     unused_in,
 )
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import UNUSED
-from trilith.ingest.joiner.written import WrittenKeys
+from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST, NEVER
 
 if TYPE_CHECKING:
@@ -56,9 +63,9 @@ class Joined:
     """
 
     examples: pa.RecordBatch | None
-    shown: Shown | None
+    shown: NewImpressions | None
     rows: pa.RecordBatch | None
-    acted: Acted | None
+    acted: NewActions | None
     gone: list[int]
 
 
@@ -74,7 +81,7 @@ class Joiner:
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
-        self._entries = Entries()
+        self._entries = JoinEntries()
         self._written = WrittenKeys(spec.remember_us)
         # The first half of the key of an unused item; the second half for an unused request.
         self._unused = WrittenKeys(spec.close_us + spec.remember_us)
@@ -108,21 +115,21 @@ class Joiner:
         acted, touched = self._act(actions) if actions is not None else (None, _NONE)
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
-        tallies = [] if self.spec.tallied is None else self._tally(rows, new, touched)
+        counters = [] if self.spec.tallied is None else self._counter(rows, new, touched)
         # Windows include their end, and more records may still arrive at the watermark itself.
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         self.watermark_us = max(
             self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
         )
         examples, written = self._write_due()
-        examples = tallies + examples
+        examples = counters + examples
         if self.spec.policy == "fake_negatives":
             examples += self._correct(np.unique(np.concatenate([touched, *written])))
         self._written.forget(self.oldest_us)
         self._unused.forget(self.oldest_us)
         return Joined(in_order(examples), shown, rows, acted, self.segments.take_gone())
 
-    def restore_shown(self, shown: Shown, written: Bool, ended: Bool) -> None:
+    def restore_shown(self, shown: NewImpressions, written: Bool, ended: Bool) -> None:
         """Restore one whole segment of impressions. Call this after setting the watermark, before all else.
 
         written, ended: Masks of the impressions whose example was written, and of those that are finished.
@@ -139,16 +146,16 @@ class Joiner:
         self._written.add(shown.keys[ended, 0], shown.shown_us[ended])
         self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
 
-    def restore_acted(self, acted: Acted) -> None:
+    def restore_acted(self, acted: NewActions) -> None:
         """Restore saved actions. Call this after all impressions are restored."""
         is_report = acted.labels >= UNUSED_ITEM
-        self._note_unused(acted.where(is_report))
+        self._record_unused(acted.where(is_report))
         acted = acted.where(~is_report)
         entries = self._entries.find(acted.keys)
         open_still = self._entries.phase[entries] != ENDED
         self._link(entries[open_still], acted.where(open_still))
 
-    def restore_told(self) -> None:
+    def restore_reported(self) -> None:
         """Recompute which actions were counted, written or expired. Call this after restore_acted()."""
         table = self._entries
         if self.spec.tallied is not None:
@@ -162,14 +169,16 @@ class Joiner:
             entries = entries[table.has_actions(entries)]
             if len(entries):
                 found = self._choose(entries, self.spec.longest_us).found
-                table.told[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
+                table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
 
     @property
     def oldest_us(self) -> int:
         """The event time up to which impressions have been forgotten."""
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
-    def _show(self, records: pa.RecordBatch) -> tuple[Shown | None, pa.RecordBatch | None, I32]:
+    def _show(
+        self, records: pa.RecordBatch
+    ) -> tuple[NewImpressions | None, pa.RecordBatch | None, I32]:
         keys, good = keys_of(records)
         if self._parts > 1:
             own = in_part(keys, self._part, self._parts)
@@ -194,7 +203,7 @@ class Joiner:
         rows, entries = rows[first], entries[first]
         new = records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
-        shown = Shown(segment, keys[rows], shown_us[rows])
+        shown = NewImpressions(segment, keys[rows], shown_us[rows])
         self._place(entries, shown, begin)
         return shown, new, entries
 
@@ -207,7 +216,7 @@ class Joiner:
         first: I64 = new[places[own] == new]
         return first
 
-    def _place(self, entries: I32, shown: Shown, begin: int) -> None:
+    def _place(self, entries: I32, shown: NewImpressions, begin: int) -> None:
         """Schedule entries whose impressions are stored in their segment from row `begin`."""
         table = self._entries
         table.shown_us[entries] = shown.shown_us
@@ -218,7 +227,7 @@ class Joiner:
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
         self.waiting += len(entries)
 
-    def _act(self, records: pa.RecordBatch) -> tuple[Acted | None, I32]:
+    def _act(self, records: pa.RecordBatch) -> tuple[NewActions | None, I32]:
         found = self._usable_actions(records)
         entries = self._entries.find(found.keys)
         late = self._entries.phase[entries] == ENDED
@@ -229,7 +238,7 @@ class Joiner:
         self._link(entries, found)
         return (found if len(entries) else None), entries
 
-    def _link(self, entries: I32, found: Acted) -> None:
+    def _link(self, entries: I32, found: NewActions) -> None:
         """Attach actions to their entries. An action without an impression waits for it."""
         table = self._entries
         table.add_actions(entries, found.labels, found.values, found.times_us)
@@ -242,19 +251,19 @@ class Joiner:
                 entries[alone], np.where(due_us == NEVER, until_us, np.maximum(due_us, until_us))
             )
 
-    def _usable_actions(self, records: pa.RecordBatch) -> Acted:
+    def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
 
-    def _take_unused(self, records: pa.RecordBatch, acted: Acted | None) -> Acted | None:
+    def _take_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
         """Record the reports of unused responses, and return them with `acted`, to be saved."""
         found = unused_in(records, self._latest_us)
         if found is None:
             return acted
         reports = self._own_usable(*found)
-        self._note_unused(reports)
+        self._record_unused(reports)
         return reports if acted is None else acted.followed_by(reports)
 
-    def _note_unused(self, reports: Acted) -> None:
+    def _record_unused(self, reports: NewActions) -> None:
         low, high = reports.keys.T
         self._unused.add(np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us)
 
@@ -262,28 +271,28 @@ class Joiner:
         table, unused = self._entries, self._unused
         return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
 
-    def _own_usable(self, found: Acted, usable: Bool) -> Acted:
+    def _own_usable(self, found: NewActions, usable: Bool) -> NewActions:
         """Count the actions of this part, and return its usable ones."""
         own = in_part(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
 
-    def _tally(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[Due]:
+    def _counter(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
         """Return count-only records for new impressions and for the new actions of `touched` entries."""
-        table, tallies = self._entries, []
+        table, counters = self._entries, []
         is_used = ~self._is_unused(new)
         if rows is not None and is_used.any():
             if not is_used.all():
                 rows, new = where(rows, is_used), new[is_used]
             shape = (len(new), len(self.spec.labels))
-            nothing = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
-            tallies.append(tallies_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
+            nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
+            counters.append(counters_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
         entries = np.unique(np.concatenate([new, touched]))
         entries = entries[~self._is_unused(entries)]
-        return tallies + self._outcomes(*self._new_actions(entries))
+        return counters + self._outcomes(*self._new_actions(entries))
 
-    def _new_actions(self, entries: I32) -> tuple[I32, Chosen, Bool]:
+    def _new_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
         """Return the entries that have actions, those actions, and a mask of the ones to count now."""
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
@@ -294,20 +303,20 @@ class Joiner:
         table.tallied[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
         return entries, chosen, new
 
-    def _outcomes(self, entries: I32, chosen: Chosen, new: Bool) -> list[Due]:
+    def _outcomes(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
         table, (at, labels) = self._entries, np.nonzero(new)
         if not len(at):
             return []
         shape, each = (len(at), new.shape[1]), np.arange(len(at))
-        one = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
+        one = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
         one.values[each, labels] = chosen.values[at, labels]
         one.delays_us[each, labels] = chosen.delays_us[at, labels]
         entries = entries[at]
         rows = self.segments.take(table.segments[entries], table.places[entries])
         at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
-        return [tallies_of(rows, self.spec, one, at_us, shown=False)]
+        return [counters_of(rows, self.spec, one, at_us, shown=False)]
 
-    def _write_due(self) -> tuple[list[Due], list[I32]]:
+    def _write_due(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and corrections that are due, and the entries of the examples."""
         table, examples, written = self._entries, [], []
         # A written entry may become due again, to be corrected or forgotten.
@@ -341,22 +350,22 @@ class Joiner:
             self._end(entries[is_unused])
         return entries[~is_unused]
 
-    def _write(self, entries: I32) -> list[Due]:
+    def _write(self, entries: I32) -> list[DueExamples]:
         self.counts.examples += len(entries)
         self.waiting -= len(entries)
         if self.spec.write_us is None:
             shape = (len(entries), len(self.spec.labels))
-            chosen = Chosen(np.zeros(shape), np.full(shape, -1, np.int64))
+            chosen = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
         else:
             chosen = self._choose(entries, self.spec.write_us)
-        told = np.ones(chosen.delays_us.shape, np.bool_)
+        reported = np.ones(chosen.delays_us.shape, np.bool_)
         at_us = self._entries.shown_us[entries] + (self.spec.write_us or 0)
-        found = [Due(self._examples(entries, chosen, told, corrects=False), at_us)]
+        found = [DueExamples(self._examples(entries, chosen, reported, corrects=False), at_us)]
         if self.spec.tallied is not None:
             found += self._outcomes(entries, chosen, chosen.found & ~self._is_known_at_once)
         return found
 
-    def _correct(self, entries: I32) -> list[Due]:
+    def _correct(self, entries: I32) -> list[DueExamples]:
         table = self._entries
         entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
         entries = entries[~self._is_unused(entries)]
@@ -367,30 +376,30 @@ class Joiner:
             before = self._choose(entries, self.spec.write_us)
             new = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
         else:
-            new = chosen.found & (table.told[entries, None] & self._bits == 0)
-            table.told[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
+            new = chosen.found & (table.reported[entries, None] & self._bits == 0)
+            table.reported[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
         rows = np.flatnonzero(new.any(axis=1))
         self.counts.corrections += len(rows)
         if not len(rows):
             return []
         entries, new = entries[rows], new[rows]
-        chosen = Chosen(chosen.values[rows], chosen.delays_us[rows])
+        chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
         at_once = self.spec.write_us is None
         waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self.spec.close_us
         found = self._examples(entries, chosen, new, corrects=True)
-        return [Due(found, table.shown_us[entries] + waits_us)]
+        return [DueExamples(found, table.shown_us[entries] + waits_us)]
 
-    def _choose(self, entries: I32, within_us: int) -> Chosen:
+    def _choose(self, entries: I32, within_us: int) -> ChosenActions:
         windows_us = np.minimum(self._windows_us, within_us)
         return self._entries.choose(entries, windows_us, self.spec.remember_us, self._keeps)
 
     def _examples(
-        self, entries: I32, chosen: Chosen, told: Bool, *, corrects: bool
+        self, entries: I32, chosen: ChosenActions, reported: Bool, *, corrects: bool
     ) -> pa.RecordBatch:
-        """Return the entries' impressions with their labels, which are null where `told` is False."""
+        """Return the entries' impressions with their labels, which are null where `reported` is False."""
         table = self._entries
         rows = self.segments.take(table.segments[entries], table.places[entries])
-        return examples_of(rows, self.spec, chosen, told, corrects=corrects)
+        return examples_of(rows, self.spec, chosen, reported, corrects=corrects)
 
     def _end(self, entries: I32) -> None:
         """Mark impressions as finished, and release their rows."""

@@ -20,7 +20,7 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concatenated
 from trilith.ingest.errors import JoinStoreError
-from trilith.ingest.joiner.inputs import Inputs
+from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, UNUSED_ITEM
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.clock import Clock
-    from trilith.ingest.joiner.records import Acted, JoinCounts
+    from trilith.ingest.joiner.records import JoinCounts, NewActions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
@@ -60,7 +60,7 @@ class JoinPlan:
     memory_bytes: The memory limit for waiting impressions. The rest are read from the folder when due.
     commit_every_s: The longest time that a due example waits to be written.
     sink, more_sinks, partitioned_by: One sink per output partition, and the column that selects the sink.
-    partitioner: See JoinState. If set, both sources must be SharedSources. For other timings, see Inputs.
+    partitioner: See JoinState. If set, both sources must be SharedSources. For other timings, see JoinInputs.
     """
 
     spec: JoinSpec
@@ -107,7 +107,7 @@ class JoinerProcess:
         try:
             self._state, self._joiner = self._recover()
             self._sources = {IMPRESSIONS: plan.impressions, ACTIONS: plan.actions}
-            self._inputs = Inputs(
+            self._inputs = JoinInputs(
                 self._sources,
                 self._state.positions,
                 self._clock,
@@ -288,11 +288,11 @@ def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, part
         acted.append(_renumbered(actions, eras[0].labels, spec))
     for actions in acted:
         joiner.restore_acted(actions)
-    joiner.restore_told()
+    joiner.restore_reported()
     return joiner
 
 
-def _renumbered(actions: Acted, labels: Sequence[str], spec: JoinSpec) -> Acted:
+def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> NewActions:
     """Map actions to their labels' current numbers, and drop the actions of removed labels."""
     names = [label.name for label in spec.labels]
     if names == [*labels]:

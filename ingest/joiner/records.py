@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # Far enough from the int64 limits that adding a window cannot overflow.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
-# Stands in Acted.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
+# Stands in NewActions.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
 UNUSED_ITEM, UNUSED_REQUEST = 254, 255
 
 
@@ -57,7 +57,7 @@ class JoinCounts:
         return self.impressions - ended - self.discarded
 
 
-class Shown(NamedTuple):
+class NewImpressions(NamedTuple):
     """New impressions, with their segment number, keys (uint64[n, 2]) and event times."""
 
     segment: int
@@ -65,7 +65,7 @@ class Shown(NamedTuple):
     shown_us: I64
 
 
-class Acted(NamedTuple):
+class NewActions(NamedTuple):
     """Actions that may count, with their keys (uint64[n, 2]), label numbers, values and event times."""
 
     keys: U64
@@ -73,12 +73,14 @@ class Acted(NamedTuple):
     values: F64
     times_us: I64
 
-    def where(self, mask: Bool) -> Acted:
+    def where(self, mask: Bool) -> NewActions:
         """Return the actions selected by a mask."""
-        return Acted(self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask])
+        return NewActions(
+            self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask]
+        )
 
-    def followed_by(self, more: Acted) -> Acted:
-        return Acted(
+    def followed_by(self, more: NewActions) -> NewActions:
+        return NewActions(
             np.concatenate([self.keys, more.keys]),
             np.concatenate([self.labels, more.labels]),
             np.concatenate([self.values, more.values]),
@@ -88,7 +90,7 @@ class Acted(NamedTuple):
 
 def actions_for(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
-) -> tuple[Acted, Bool]:
+) -> tuple[NewActions, Bool]:
     """Return the actions, once per matching label, and a mask of the usable ones."""
     # Without an action column, every record counts as unusable.
     wanted = [np.arange(records.num_rows)]
@@ -105,10 +107,10 @@ def actions_for(
         found = numbers_of(records[VALUE])
         values = np.where(found.missing, 1.0, found.values)
         usable &= np.isfinite(values)
-    return Acted(keys, numbers, values, times_us), usable
+    return NewActions(keys, numbers, values, times_us), usable
 
 
-def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | None:
+def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Return the reports of unused responses among actions, and bool[n], which are valid; None if there are none."""
     if ACTION not in records.schema.names:
         return None
@@ -121,7 +123,7 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[Acted, Bool] | N
     labels = np.full(len(rows), UNUSED_REQUEST, np.uint8)
     if ITEM in records.schema.names:
         labels[~empty_text(texts(records[ITEM])[0])] = UNUSED_ITEM
-    return Acted(keys, labels, np.ones(len(rows)), times_us), has_request & timed
+    return NewActions(keys, labels, np.ones(len(rows)), times_us), has_request & timed
 
 
 def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:

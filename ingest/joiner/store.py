@@ -20,7 +20,13 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import concatenated, one_batch
 from trilith.ingest.errors import JoinStoreError
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, Acted, JoinCounts, Shown
+from trilith.ingest.joiner.records import (
+    AFTER_ALL,
+    BEFORE_ALL,
+    JoinCounts,
+    NewActions,
+    NewImpressions,
+)
 from trilith.ingest.joiner.spec import REQUEST
 
 if TYPE_CHECKING:
@@ -124,16 +130,16 @@ class SavedSegment(NamedTuple):
     """A saved segment's impression keys, in order, and the actions that arrived while it was open."""
 
     number: int
-    shown: Shown
-    acted: Acted
+    shown: NewImpressions
+    acted: NewActions
 
 
 class Changes:
     """The changes that steps have made since the last commit."""
 
     def __init__(self) -> None:
-        self.shown: list[tuple[Shown, pa.RecordBatch]] = []
-        self.acted: list[Acted] = []
+        self.shown: list[tuple[NewImpressions, pa.RecordBatch]] = []
+        self.acted: list[NewActions] = []
         self.gone: list[int] = []
         self.examples: list[pa.RecordBatch] = []
 
@@ -244,16 +250,16 @@ class JoinStore:
                     )
                     for kind, dtype in ((_KEYS, _KEY), (_ACTIONS, _ACTION))
                 )
-                self._note(_KEYS, number, shown["shown_us"])
-                self._note(_ACTIONS, number, acted["time_us"])
+                self._record(_KEYS, number, shown["shown_us"])
+                self._record(_ACTIONS, number, acted["time_us"])
                 yield SavedSegment(
                     number,
-                    Shown(
+                    NewImpressions(
                         number,
                         np.stack([shown["low"], shown["high"]], axis=1),
                         shown["shown_us"].copy(),
                     ),
-                    Acted(
+                    NewActions(
                         np.stack([acted["low"], acted["high"]], axis=1),
                         acted["label"].copy(),
                         acted["value"].copy(),
@@ -284,14 +290,14 @@ class JoinStore:
                 keys["low"], keys["high"] = shown.keys.T
                 keys["shown_us"] = shown.shown_us
                 self._add(transaction, _KEYS, shown.segment, keys.tobytes())
-                self._note(_KEYS, shown.segment, shown.shown_us)
+                self._record(_KEYS, shown.segment, shown.shown_us)
             for acted in changes.acted:
                 actions = np.empty(len(acted.keys), _ACTION)
                 actions["low"], actions["high"] = acted.keys.T
                 actions["time_us"], actions["value"] = acted.times_us, acted.values
                 actions["label"] = acted.labels
                 self._add(transaction, _ACTIONS, newest, actions.tobytes())
-                self._note(_ACTIONS, newest, acted.times_us)
+                self._record(_ACTIONS, newest, acted.times_us)
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
                 _delete(transaction, _PAYLOAD, number)
@@ -348,7 +354,7 @@ class JoinStore:
         key = _key(kind, segment, self._part)
         transaction.put(key, (transaction.get(key) or b"") + data)
 
-    def _note(self, kind: bytes, segment: int, times_us: I64) -> None:
+    def _record(self, kind: bytes, segment: int, times_us: I64) -> None:
         newest_us = int(times_us.max(initial=BEFORE_ALL))
         self._newest_us[kind, segment] = max(
             newest_us, self._newest_us.get((kind, segment), newest_us)

@@ -21,12 +21,12 @@ from trilith.ingest.kafka.decoding import MOST_DEPTH, BadSchemaError, Shape, Und
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from trilith.ingest.kafka.decoding import Room
+    from trilith.ingest.kafka.decoding import ValueBudget
     from trilith.ingest.kafka.registry import Schema
 
     Convert = Callable[[Any], Any]
 
-_MISFIT = "not Avro of the schema that it names"
+_INVALID_RECORD = "not Avro of the schema that it names"
 _PRIMITIVES = frozenset(["null", "boolean", "int", "long", "float", "double", "bytes", "string"])
 # A type that no message is long enough to contain.
 _NEVER = {"type": "fixed", "name": "never", "size": (1 << 31) - 1}
@@ -62,16 +62,16 @@ class AvroDecoder:
         self._convert = root.convert
         self._shape = root.shape
 
-    def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
+    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
         del room  # every value takes at least a fraction of a byte
         stream = BytesIO(message)
         stream.seek(at)
         try:
             record: Any = fastavro.schemaless_reader(stream, self._schema, None)
         except (EOFError, ValueError, IndexError, OverflowError, RecursionError) as error:
-            raise UndecodableError(_MISFIT) from error
+            raise UndecodableError(_INVALID_RECORD) from error
         if stream.tell() != len(message):
-            raise UndecodableError(_MISFIT)
+            raise UndecodableError(_INVALID_RECORD)
         if self._convert is not None:
             record = self._convert(record)
         if not isinstance(record, dict):
@@ -105,12 +105,12 @@ class _Types:
         self._count = 0
         self._written: set[str] = set()
         for text in references.values():
-            self._note(json.loads(text), "")
+            self._observe(json.loads(text), "")
 
     def of(self, schema: Any, namespace: str, depth: int) -> _Type:
         """Rewrite a type that is nested in `depth` records."""
         if not depth:
-            self._note(schema, namespace)
+            self._observe(schema, namespace)
         if isinstance(schema, list):
             return self._union([self.of(one, namespace, depth) for one in schema])
         if isinstance(schema, str):
@@ -155,18 +155,18 @@ class _Types:
         inner = {key: self.written(schema[key]) for key in ("items", "values") if key in schema}
         return {**schema, **inner}
 
-    def _note(self, schema: Any, namespace: str) -> None:
+    def _observe(self, schema: Any, namespace: str) -> None:
         """Register the named types of a schema."""
         if isinstance(schema, list):
             for one in schema:
-                self._note(one, namespace)
+                self._observe(one, namespace)
         elif isinstance(schema, dict):
             if schema["type"] in ("record", "error", "enum", "fixed"):
                 name = _full_name(schema, namespace)
                 self._named[name] = schema, namespace
                 namespace = name.rpartition(".")[0]
             fields = [one["type"] for one in schema.get("fields", ())]
-            self._note([*fields, *map(schema.get, ("type", "items", "values"))], namespace)
+            self._observe([*fields, *map(schema.get, ("type", "items", "values"))], namespace)
 
     def _found(self, name: str, namespace: str) -> tuple[Any, str]:
         found = self._named.get(f"{namespace}.{name}") or self._named.get(name)

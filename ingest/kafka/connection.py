@@ -25,7 +25,7 @@ _FETCH_WAIT_MS = 20
 # catching up.
 _FETCH_AGAIN_MS = 10
 _ROOM_S = 0.1
-_TOLD_EVERY_S = 60.0
+_REPORTED_EVERY_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ def produce(producer: Any, topic: str, value: bytes, **message: Any) -> None:
             return
 
 
-def is_passing(error: KafkaError) -> bool:
+def is_transient(error: KafkaError) -> bool:
     """Return whether an error is transient, such as an unreachable broker or a leader election."""
     codes = library().KafkaError
     return not error.fatal() and (
@@ -125,7 +125,7 @@ class ClientErrors:
 
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock = SystemClock() if clock is None else clock
-        self._told_s: dict[int, float] = {}
+        self._reported_s: dict[int, float] = {}
         self.newest: str | None = None
         self.down_s: float | None = None
 
@@ -136,12 +136,12 @@ class ClientErrors:
             self.down_s = now_s
         else:
             self.newest = error.str()
-        if now_s < self._told_s.get(code, -math.inf) + _TOLD_EVERY_S:
+        if now_s < self._reported_s.get(code, -math.inf) + _REPORTED_EVERY_S:
             return
         if is_down:
             logger.warning("no Kafka broker is reachable; waiting for a broker")
-        elif not is_passing(error):
+        elif not is_transient(error):
             logger.error("Kafka: %s", error.str())
         else:
             return
-        self._told_s[code] = now_s
+        self._reported_s[code] = now_s

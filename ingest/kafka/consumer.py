@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import ClientErrors, client, library
 
@@ -28,13 +28,13 @@ _AT_ONCE = 10_000
 # A partition is paused while its queue exceeds this many messages or bytes.
 _MOST_WAITING, _MOST_WAITING_BYTES = 50_000, 64 << 20
 # take() stops waiting for a partition that has been silent for this long.
-_PATIENCE_S, _FETCH_S = 1.0, 0.05
+_TIMEOUT_S, _FETCH_S = 1.0, 0.05
 # The client reports log truncation only in the text of its offset-out-of-range error.
 _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOTALL)
 
 
 @dataclass(slots=True, eq=False)
-class Reading:
+class PartitionRead:
     """The read state of one open partition.
 
     next, heard_s: The offset after the last queued message, and the listening time of the last response.
@@ -69,29 +69,29 @@ class TopicConsumer:
     def __init__(self, topic: KafkaTopic, clock: Clock | None = None) -> None:
         self._topic = topic
         # Pauses of this process must not count as broker silence.
-        self._attention = Attention(SystemClock() if clock is None else clock, _FETCH_S * 2)
+        self._attention = Stopwatch(SystemClock() if clock is None else clock, _FETCH_S * 2)
         self._kafka = library()
         self._errors = ClientErrors()
         self._consumer = client("Consumer", topic.consumer_settings(self._errors))
         self._lock = threading.Lock()
-        self._readings: dict[int, Reading] = {}
+        self._readings: dict[int, PartitionRead] = {}
         self._fatal: str | None = None
 
-    def open(self, partition: int, offset: int) -> Reading:
+    def open(self, partition: int, offset: int) -> PartitionRead:
         """Start reading a partition at an offset, replacing any earlier reader of it."""
         with self._lock:
             self._drop(partition)
-            own = self._readings[partition] = Reading(offset, self._attention.look())
+            own = self._readings[partition] = PartitionRead(offset, self._attention.look())
             self._consumer.incremental_assign([self._at(partition, offset)])
             return own
 
-    def close(self, partition: int, opened: Reading | None = None) -> None:
+    def close(self, partition: int, opened: PartitionRead | None = None) -> None:
         """Stop reading a partition. If `opened` is given, do so only if it is still the current read."""
         with self._lock:
             if opened is None or self._readings.get(partition) is opened:
                 self._drop(partition)
 
-    def take(self, partition: int, opened: Reading | None = None) -> list[Message]:
+    def take(self, partition: int, opened: PartitionRead | None = None) -> list[Message]:
         """Return the next messages; none if there are no more now, or is_gone(), or no broker responds.
 
         opened: return none if this reading was replaced. Raises SourceError if the client cannot continue.
@@ -103,7 +103,7 @@ class TopicConsumer:
             own.thread = threading.get_ident()
             while not (own.messages or own.is_at_end or own.is_gone):
                 self._fetch(_FETCH_S)
-                if self._attention.look() > own.heard_s + _PATIENCE_S:
+                if self._attention.look() > own.heard_s + _TIMEOUT_S:
                     break
             messages, own.messages, own.n_bytes = own.messages, [], 0
             if messages:
@@ -147,11 +147,11 @@ class TopicConsumer:
         own = self._readings.get(partition)
         return (own and own.fault) or self._errors.newest
 
-    def is_down(self, answered_s: float) -> bool:
-        """Return whether all brokers seem down. `answered_s` is when another client last got a response."""
+    def is_down(self, responded_s: float) -> bool:
+        """Return whether all brokers seem down. `responded_s` is when another client last got a response."""
         down_s = self._errors.down_s
-        heard_s = max((own.heard_s for own in list(self._readings.values())), default=answered_s)
-        return down_s is not None and down_s > max(heard_s, answered_s)
+        heard_s = max((own.heard_s for own in list(self._readings.values())), default=responded_s)
+        return down_s is not None and down_s > max(heard_s, responded_s)
 
     def wait(self, timeout_s: float) -> None:
         """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
@@ -217,7 +217,7 @@ class TopicConsumer:
             own = readings.get(message.partition())  # type: ignore[arg-type]
             error, offset = message.error(), message.offset() or 0
             if error is not None:
-                self._note(error, own, offset)
+                self._record(error, own, offset)
             elif own is not None and offset >= own.next:
                 own.next = offset + 1
                 own.messages.append(message)
@@ -230,7 +230,7 @@ class TopicConsumer:
                     own.is_paused, own.is_at_end = True, False
                     self._consumer.incremental_unassign([self._at(partition)])
 
-    def _note(self, error: KafkaError, own: Reading | None, offset: int = 0) -> None:
+    def _record(self, error: KafkaError, own: PartitionRead | None, offset: int = 0) -> None:
         codes, code = self._kafka.KafkaError, error.code()
         if own is None:
             return  # the partition has been closed

@@ -45,7 +45,7 @@ class NotCompiledError(BadSchemaError):
 
 
 @dataclass(slots=True)
-class Room:
+class ValueBudget:
     """A count of the values decoded from one message."""
 
     taken: int = 0
@@ -77,7 +77,7 @@ class Shape:
 class Decoder(Protocol):
     """A thread-safe decoder for the messages of one schema."""
 
-    def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
+    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
         """Decode the record at byte `at`. Unrequested members may be omitted. Raises UndecodableError."""
         ...
 

@@ -12,13 +12,13 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.connection import KafkaTopic
 
 # The interval and the timeout of requests to the broker.
-_EVERY_S, _ANSWER_S = 1.0, 10.0
+_EVERY_S, _CALL_TIMEOUT_S = 1.0, 10.0
 
 
 class TopicIdentity:
     """A non-blocking, thread-safe monitor of a topic's ID, which brokers have since Kafka 2.8.
 
-    is_another, answered_s: Whether the ID has changed, and when the broker last responded.
+    is_another, responded_s: Whether the ID has changed, and when the broker last responded.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock) -> None:
@@ -26,11 +26,11 @@ class TopicIdentity:
         self._clock = clock
         self._lock = threading.Lock()
         self._admin: Any = None
-        self._asked: Any = None
+        self._requested: Any = None
         self._again_s = clock.monotonic_s()
         self._id: str | None = None
         self.is_another = False
-        self.answered_s = clock.monotonic_s()
+        self.responded_s = clock.monotonic_s()
 
     @property
     def is_known(self) -> bool:
@@ -40,18 +40,18 @@ class TopicIdentity:
     def look(self) -> None:
         """Process the broker's last response, and send a new request if one is due."""
         with self._lock:
-            if self._asked is not None and self._asked.done():
+            if self._requested is not None and self._requested.done():
                 # Ignore errors here, because the consumer reports problems with the topic.
-                if self._asked.exception() is None:
-                    self.answered_s = self._clock.monotonic_s()
-                    if found := self._asked.result().topic_id:
+                if self._requested.exception() is None:
+                    self.responded_s = self._clock.monotonic_s()
+                    if found := self._requested.result().topic_id:
                         self._id = self._id or str(found)
                         self.is_another |= str(found) != self._id
-                self._asked = None
+                self._requested = None
             now_s = self._clock.monotonic_s()
-            if self._asked is None and now_s >= self._again_s:
+            if self._requested is None and now_s >= self._again_s:
                 self._again_s = now_s + _EVERY_S
-                self._asked = self._question()
+                self._requested = self._question()
 
     def _question(self) -> Any:
         from confluent_kafka.admin import AdminClient
@@ -62,4 +62,4 @@ class TopicIdentity:
             self._admin = AdminClient(settings)
         name = self._topic.topic
         topics = library().TopicCollection([name])
-        return self._admin.describe_topics(topics, request_timeout=_ANSWER_S)[name]
+        return self._admin.describe_topics(topics, request_timeout=_CALL_TIMEOUT_S)[name]

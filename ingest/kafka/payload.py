@@ -16,7 +16,7 @@ import pyarrow as pa
 from trilith.ingest.arrow import concatenated
 from trilith.ingest.sources.json_records import ObjectParser
 from trilith.ingest.sources.stored_columns import locate, project
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Rejected, lost_chunks
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, lost_chunks
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class _ArrowPayload:
     ) -> Iterator[EventChunk]:
         held: list[pa.RecordBatch] = []
         offsets: list[I64] = []
-        rejected: list[Rejected] = []
+        rejected: list[RejectedRecord] = []
         start = begin
 
         def chunk() -> EventChunk:
@@ -164,7 +164,7 @@ class _ArrowPayload:
                 records = self._records(message.value())
             except (pa.ArrowException, OSError, ValueError) as error:
                 reason = str(error) if isinstance(error, _TooManyRowsError) else "not Arrow IPC"
-                rejected.append(Rejected(partition, begin, reason, ""))
+                rejected.append(RejectedRecord(partition, begin, reason, ""))
             else:
                 # When resuming within a message, skip the rows that were already read.
                 records = records.slice(begin - at)

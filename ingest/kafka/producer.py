@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_ANSWER_S = 30.0
+_CALL_TIMEOUT_S = 30.0
 # How long the number of partitions is cached.
 _METADATA_S = 10.0
 # librdkafka's value for a partition that it chooses itself.
@@ -110,7 +110,7 @@ class TopicProducer:
         name, now_s = self._topic.topic, SystemClock().monotonic_s()
         if now_s >= self._partitions_until_s:
             try:
-                found = self._producer.list_topics(name, timeout=_ANSWER_S).topics[name]
+                found = self._producer.list_topics(name, timeout=_CALL_TIMEOUT_S).topics[name]
             except self._kafka.KafkaException as error:
                 reason = error.args[0].str()
                 raise SinkError(f"cannot write records to topic {name}: {reason}") from error
@@ -129,15 +129,15 @@ class TopicProducer:
                     message.value,
                     key=message.key,
                     partition=message.partition,
-                    on_delivery=partial(_note, failures, message),
+                    on_delivery=partial(_record, failures, message),
                 )
             except self._kafka.KafkaException as error:
                 failures.append((message, error.args[0]))
-        left = self._producer.flush(_ANSWER_S)
+        left = self._producer.flush(_CALL_TIMEOUT_S)
         size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
         others = [error.str() for _, error in failures if error.code() != size]
         if left or others:
-            reason = others[0] if others else f"no response for {_ANSWER_S:g} s"
+            reason = others[0] if others else f"no response for {_CALL_TIMEOUT_S:g} s"
             raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")
         for message, _ in failures:
             count = message.records.num_rows
@@ -158,6 +158,6 @@ class TopicProducer:
                 )
 
 
-def _note(failures: list[tuple[_Message, Any]], message: _Message, error: Any, _: Any) -> None:
+def _record(failures: list[tuple[_Message, Any]], message: _Message, error: Any, _: Any) -> None:
     if error is not None:
         failures.append((message, error))

@@ -29,13 +29,13 @@ from trilith.model.canonical import text_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from trilith.ingest.kafka.decoding import Room
+    from trilith.ingest.kafka.decoding import ValueBudget
     from trilith.ingest.kafka.registry import Schema
 
     # Converts a value, given its message's value count and its nesting depth.
-    Convert = Callable[[Any, Room, int], Any]
+    Convert = Callable[[Any, ValueBudget, int], Any]
 
-_MISFIT = "not Protobuf of the schema that it names"
+_INVALID_RECORD = "not Protobuf of the schema that it names"
 _NO_SUCH_TYPE = "of a type of message that its schema does not have"
 # Files that registries do not store, because every client has them.
 _BUILT_IN = re.compile(r"(google/protobuf|google/type|confluent(?:/types?)?)/(\w+)\.proto")
@@ -80,13 +80,13 @@ class ProtobufDecoder:
         self._shapes: dict[str, Shape] = {}
         self._roots: list[Shape] = []
 
-    def decode(self, message: bytes, at: int, room: Room) -> dict[str, Any]:
+    def decode(self, message: bytes, at: int, room: ValueBudget) -> dict[str, Any]:
         index, at = ((0,), at + 1) if message[at : at + 1] == b"\0" else _index(message, at)
         parse, convert = self._readers.get(index) or self._reader(index)
         try:
             parsed = parse(message[at:])
         except (DecodeError, UnicodeError) as error:
-            raise UndecodableError(_MISFIT) from error
+            raise UndecodableError(_INVALID_RECORD) from error
         record: dict[str, Any] = convert(parsed, room, 0)
         return record
 
@@ -136,7 +136,7 @@ class ProtobufDecoder:
             if members is None or one.name in members
         ]
 
-        def convert(message: Any, room: Room, depth: int) -> dict[str, Any]:
+        def convert(message: Any, room: ValueBudget, depth: int) -> dict[str, Any]:
             if depth:
                 _descend(room, depth, len(steps) + 1)
             record: dict[str, Any] = {}
@@ -188,7 +188,7 @@ class ProtobufDecoder:
             step = self._value(kind.fields_by_name["value"]) or _same
             return lambda box, room, depth: step(box.value, room, depth)
 
-        def convert(message: Any, room: Room, depth: int) -> Any:
+        def convert(message: Any, room: ValueBudget, depth: int) -> Any:
             # Build this lazily, because a type may be recursive.
             if name not in self._converts:
                 self._converts[name] = self._record(kind, None)
@@ -262,7 +262,7 @@ def _built_in(name: str) -> Any:
     raise BadSchemaError(f"the schema imports {name}, which is not among its references")
 
 
-def _free_form(message: Any, room: Room, depth: int) -> Any:
+def _free_form(message: Any, room: ValueBudget, depth: int) -> Any:
     """Convert a Struct, ListValue or Value to its JSON equivalent."""
     _descend(room, depth, 1)
     name = message.DESCRIPTOR.name
@@ -277,7 +277,7 @@ def _free_form(message: Any, room: Room, depth: int) -> Any:
     return None if chosen in (None, "null_value") else getattr(message, chosen)
 
 
-def _descend(room: Room, depth: int, values: int) -> None:
+def _descend(room: ValueBudget, depth: int, values: int) -> None:
     if depth >= MOST_DEPTH:
         raise UndecodableError("Protobuf that is nested too deeply")
     room.take(values)
@@ -302,5 +302,5 @@ def _plain(convert: Callable[[Any], Any]) -> Convert:
     return lambda value, _room, _depth: convert(value)
 
 
-def _same(value: Any, _room: Room, _depth: int) -> Any:
+def _same(value: Any, _room: ValueBudget, _depth: int) -> Any:
     return value

@@ -23,7 +23,7 @@ SchemaId = int | UUID
 NOT_INSTALLED = (
     "Avro and Protobuf need packages that are not installed; install the extra trilith[registry]"
 )
-_ANSWER_S = 10.0
+_CALL_TIMEOUT_S = 10.0
 # The registry's error code for an unknown schema. Any other 404 may come from a wrong server.
 _NO_SUCH_SCHEMA = 40403
 _LATER = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
@@ -36,11 +36,11 @@ _CONTEXT = re.compile(r":\.[^:]*:")
 
 
 class RegistryError(WorkerError):
-    """A schema could not be fetched. If `is_passing`, the failure is transient and a retry may work."""
+    """A schema could not be fetched. If `is_transient`, the failure is transient and a retry may work."""
 
-    def __init__(self, reason: str, *, is_passing: bool, status: int | None = None) -> None:
+    def __init__(self, reason: str, *, is_transient: bool, status: int | None = None) -> None:
         self.reason = reason
-        self.is_passing = is_passing
+        self.is_transient = is_transient
         self.status = status
         super().__init__(reason)
 
@@ -84,17 +84,17 @@ class RegistryClient:
         self._subject = f"{topic}-value"
         # Request compiled descriptors, so that no .proto parser is needed.
         self._form = "serialized" if kind == "protobuf" else None
-        self._refusal = SchemaRegistryError
-        settings = {"url": registry.url, "timeout": _ANSWER_S, "max.retries": 0}
+        self._rejection = SchemaRegistryError
+        settings = {"url": registry.url, "timeout": _CALL_TIMEOUT_S, "max.retries": 0}
         try:
             self._client: Any = SchemaRegistryClient({**settings, **registry.settings})
         except (ValueError, TypeError, OSError) as error:
             raise SourceSpecError(
-                f"the schema registry client rejects its settings: {self._told(error)}; check "
+                f"the schema registry client rejects its settings: {self._reported(error)}; check "
                 f"{registry.place}.tls and settings"
             ) from None
 
-    def greet(self) -> None:
+    def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
         self._optional(self._client.get_schema_types)
 
@@ -104,7 +104,7 @@ class RegistryClient:
         Raises RegistryError.
         """
         if isinstance(schema_id, UUID):
-            found = self._answer(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
+            found = self._respond(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
             subject = None
         else:
             subject = self._subject
@@ -112,7 +112,7 @@ class RegistryClient:
             if found is None:
                 # The producer may name its subjects after the record instead of the topic.
                 subject = None
-                found = self._answer(self._client.get_schema, schema_id, fmt=self._form)
+                found = self._respond(self._client.get_schema, schema_id, fmt=self._form)
         if found is None:
             return None
         kind = str(found.schema_type or "avro").lower()
@@ -137,14 +137,14 @@ class RegistryClient:
                 continue
             subject = one.subject if _context_of(one.subject) else f"{parent}{one.subject}"
             # Old messages may still need a version that was deleted.
-            found = self._answer(
+            found = self._respond(
                 self._client.get_version, subject, one.version, deleted=True, fmt=self._form
             )
             if found is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
                     f"{self._registry} does not give all that schema {schema_id} refers to, such as version "
                     f"{one.version} of {subject}; register it again",
-                    is_passing=False,
+                    is_transient=False,
                 )
             texts[one.name] = self._text(found.schema)
             own = _context_of(subject) or _context_of(found.subject)
@@ -152,9 +152,9 @@ class RegistryClient:
         return texts
 
     def _optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
-        """Like _answer, but also return None if the registry lacks this request or forbids it."""
+        """Like _respond, but also return None if the registry lacks this request or forbids it."""
         try:
-            return self._answer(ask, *arguments, **named)
+            return self._respond(ask, *arguments, **named)
         except RegistryError as error:
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 raise
@@ -162,44 +162,46 @@ class RegistryClient:
 
     def _text(self, schema: Any) -> str:
         if not isinstance(schema.schema_str, str):
-            raise self._stranger("no schema text")
+            raise self._unexpected_response("no schema text")
         return schema.schema_str
 
-    def _answer(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
+    def _respond(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
         """Call the registry. Return None for an unknown schema. Causes are dropped to hide secrets."""
         place = self._registry.place
         try:
             return ask(*arguments, **named)
-        except self._refusal as error:
+        except self._rejection as error:
             status, code = error.http_status_code, error.error_code
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise self._stranger("a response that is not from a schema registry") from None
+            raise self._unexpected_response(
+                "a response that is not from a schema registry"
+            ) from None
         except Exception as error:  # noqa: BLE001  # of whichever library speaks HTTP for Confluent's
             if _is_of_tls(error):
-                reason = f"TLS with {self._registry} failed ({self._told(error)}); check {place}.url and tls"
-                raise RegistryError(reason, is_passing=False) from None
-            reason = f"{self._registry} does not respond ({self._told(error)}); check {place}"
-            raise RegistryError(reason, is_passing=True) from None
+                reason = f"TLS with {self._registry} failed ({self._reported(error)}); check {place}.url and tls"
+                raise RegistryError(reason, is_transient=False) from None
+            reason = f"{self._registry} does not respond ({self._reported(error)}); check {place}"
+            raise RegistryError(reason, is_transient=True) from None
         if code == _NO_SUCH_SCHEMA:
             return None
         if status in _LATER or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             reason = f"{self._registry} is temporarily unavailable (HTTP {status}); check its log"
-            raise RegistryError(reason, is_passing=True, status=status)
+            raise RegistryError(reason, is_transient=True, status=status)
         if status in _NOT_ALLOWED:
             reason = (
                 f"{self._registry} denies access (HTTP {status}); check {place}.username and password, "
                 "or token, and their permission to read schemas"
             )
-            raise RegistryError(reason, is_passing=False, status=status)
+            raise RegistryError(reason, is_transient=False, status=status)
         if status == HTTPStatus.NOT_FOUND and str(code) in ("40401", "40402"):
             return None  # no such subject, no such version
-        raise self._stranger(f"HTTP {status}", status)
+        raise self._unexpected_response(f"HTTP {status}", status)
 
-    def _stranger(self, what: str, status: int | None = None) -> RegistryError:
+    def _unexpected_response(self, what: str, status: int | None = None) -> RegistryError:
         reason = f"{self._registry} returned {what}; check {self._registry.place}.url"
-        return RegistryError(reason, is_passing=False, status=status)
+        return RegistryError(reason, is_transient=False, status=status)
 
-    def _told(self, error: Exception) -> str:
+    def _reported(self, error: Exception) -> str:
         settings = self._registry.settings
         secrets = [value for name, value in settings.items() if is_secret(name) and value]
         if login := settings.get("basic.auth.user.info"):

@@ -13,13 +13,13 @@ from uuid import UUID
 
 import numpy as np
 
-from trilith.ingest.kafka.decoding import MOST_VALUES, Room, UndecodableError, microseconds
+from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBudget, microseconds
 from trilith.ingest.kafka.payload import parted, time_ms_of, with_meta
 from trilith.ingest.kafka.registry import RegistryError
-from trilith.ingest.kafka.schemas import Unusable
+from trilith.ingest.kafka.schemas import UnusableMessage
 from trilith.ingest.sources.json_records import ObjectParser, object_in
 from trilith.ingest.sources.records import printable
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, Rejected, lost_chunks
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, RejectedRecord, lost_chunks
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from confluent_kafka import Message
 
     from trilith.ingest.kafka.decoding import Decoder
-    from trilith.ingest.kafka.schemas import Schemas
+    from trilith.ingest.kafka.schemas import SchemaCache
     from trilith.ingest.stream.events import EventChunk
 
 _HEADER = "__value_schema_id"
@@ -53,7 +53,7 @@ class SchemaPayload:
 
     def __init__(
         self,
-        schemas: Schemas,
+        schemas: SchemaCache,
         columns: Sequence[str] | None,
         most_bytes: int,
         counted_us: str | None,
@@ -67,7 +67,7 @@ class SchemaPayload:
         self._counted_us = counted_us
         # Keyed by the bytes of the schema ID.
         self._decoders: dict[bytes, Decoder] = {}
-        self._unusable: dict[bytes, Unusable] = {}
+        self._unusable: dict[bytes, UnusableMessage] = {}
 
     def declares(self, column: str) -> bool:
         """Return whether the schema of any message read so far has this column."""
@@ -91,27 +91,29 @@ class SchemaPayload:
     ) -> tuple[EventChunk | None, int]:
         """Decode the leading messages into a chunk. Return it and the number of messages consumed."""
         records, offsets, rejected = [], [], []
-        room, weight, count = Room(), 0, 0
+        budget, weight, count = ValueBudget(), 0, 0
         for message in messages:
-            value, room.taken = message.value(), 0
+            value, budget.taken = message.value(), 0
             # Tombstones mark deleted keys and are not records.
             if value is not None:
                 try:
-                    found = self._record(message, value, room)
+                    found = self._record(message, value, budget)
                 except UndecodableError as error:
-                    found = Unusable(str(error))
+                    found = UnusableMessage(str(error))
                 except (_NotYetError, RegistryError) as error:
                     if count or isinstance(error, _NotYetError):
                         break
                     raise
                 offset = message.offset() - first
-                if isinstance(found, Unusable):
+                if isinstance(found, UnusableMessage):
                     text = printable(value)
-                    rejected.append(Rejected(partition, offset, found.reason, text, found.value))
+                    rejected.append(
+                        RejectedRecord(partition, offset, found.reason, text, found.value)
+                    )
                 else:
                     records.append(found)
                     offsets.append(offset)
-                    weight += len(value) + room.taken
+                    weight += len(value) + budget.taken
             count += 1
             if weight >= _CHUNK_WEIGHT:
                 break
@@ -131,7 +133,9 @@ class SchemaPayload:
             chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
         return chunk, count
 
-    def _record(self, message: Any, value: bytes, room: Room) -> dict[str, Any] | Unusable:
+    def _record(
+        self, message: Any, value: bytes, room: ValueBudget
+    ) -> dict[str, Any] | UnusableMessage:
         if len(value) > self._most_bytes:
             raise UndecodableError(f"longer than {self._most_bytes} bytes")
         headers = message.headers()
@@ -142,16 +146,16 @@ class SchemaPayload:
             if named is not None or not value.lstrip().startswith(b"{"):
                 raise UndecodableError(_NO_ID)
             found = object_in(value)
-            return Unusable(found) if isinstance(found, str) else found
+            return UnusableMessage(found) if isinstance(found, str) else found
         decoder = self._decoders.get(head[:end]) or self._decoder(head[:end], message)
-        if isinstance(decoder, Unusable):
+        if isinstance(decoder, UnusableMessage):
             return decoder
         if named is None:
             return decoder.decode(value, end, room)
         # Protobuf's message index is in the header as well.
         return decoder.decode(head[end:] + value, 0, room)
 
-    def _decoder(self, head: bytes, message: Message) -> Decoder | Unusable:
+    def _decoder(self, head: bytes, message: Message) -> Decoder | UnusableMessage:
         if head in self._unusable:
             return self._unusable[head]
         schema_id = UUID(bytes=head[1:]) if head[0] else int.from_bytes(head[1:], "big")
@@ -160,7 +164,7 @@ class SchemaPayload:
         found = self._schemas.decoder(schema_id, self._parser.members, written_us)
         if found is None:
             raise _NotYetError
-        if not isinstance(found, Unusable):
+        if not isinstance(found, UnusableMessage):
             self._decoders[head] = found
         elif found.is_final:
             self._unusable[head] = found

@@ -26,12 +26,12 @@ logger = logging.getLogger(__name__)
 
 _UNKNOWN = "the id of a schema that the registry does not know"
 # A reader must serve other partitions and stop requests, so it blocks only this long and then polls.
-_GLANCE_S = 1.0
+_POLL_S = 1.0
 # The total timeout of a request, even if the response trickles in.
 _MOST_S = 30.0
 # The retry delay after a failure.
 _AGAIN_S = 0.5
-_TOLD_EVERY_S = 60.0
+_REPORTED_EVERY_S = 60.0
 # A registry server may lag behind the one that a producer used. "Unknown schema" is trusted only for messages
 # at least this old.
 _SETTLED_US = 2_000_000
@@ -40,8 +40,8 @@ _MOST_UNKNOWN = 10_000
 _NAMES = {"avro": "Avro", "protobuf": "Protobuf", "json": "JSON"}
 
 
-class Unusable(NamedTuple):
-    """The reason and offending value of a rejected message, as in ingest.stream.events.Rejected."""
+class UnusableMessage(NamedTuple):
+    """The reason and offending value of a rejected message, as in ingest.stream.events.RejectedRecord."""
 
     reason: str
     value: str | None = None
@@ -53,16 +53,16 @@ class Unusable(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Question:
+class _Request:
     """A registry request with its start time on both clocks. `again_s` is when to retry a failure."""
 
-    answer: Future[Any]
-    asked_s: float
-    asked_us: int
+    respond: Future[Any]
+    requested_s: float
+    requested_us: int
     again_s: float | None = None
 
 
-class Schemas:
+class SchemaCache:
     """A thread-safe cache of a registry's schemas. `fault` is the registry's unresolved error, if any."""
 
     def __init__(self, registry: Registry, kind: SchemaFormat, topic: str, clock: Clock) -> None:
@@ -75,64 +75,66 @@ class Schemas:
         self._lock = threading.Lock()
         self._known: dict[SchemaId, Schema] = {}
         self._unknown_us: dict[SchemaId, int] = {}
-        self._questions: dict[SchemaId, _Question] = {}
-        self._told_s = -math.inf
+        self._questions: dict[SchemaId, _Request] = {}
+        self._reported_s = -math.inf
         self.fault: str | None = None
 
-    def greet(self) -> None:
+    def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        answer = _begun(self._client.greet)
-        if not wait([answer], _MOST_S).done:
+        respond = _begun(self._client.check_connection)
+        if not wait([respond], _MOST_S).done:
             raise self._silence()
-        answer.result()
+        respond.result()
 
     def decoder(
         self, schema_id: SchemaId, members: Collection[str] | None, written_us: int | None
-    ) -> Decoder | Unusable | None:
+    ) -> Decoder | UnusableMessage | None:
         """Create a decoder for a message, or return None while its schema is pending. Raises RegistryError.
 
         members, written_us: The top-level fields to convert (None for all), and the message's timestamp.
         """
         if schema_id not in self._known:
             if self._is_unknown(schema_id, written_us):
-                return Unusable(_UNKNOWN, str(schema_id))
-            self._ask(schema_id)
+                return UnusableMessage(_UNKNOWN, str(schema_id))
+            self._request(schema_id)
         if schema_id in self._known:
             return self._decoder(schema_id, members)
         return (
-            Unusable(_UNKNOWN, str(schema_id)) if self._is_unknown(schema_id, written_us) else None
+            UnusableMessage(_UNKNOWN, str(schema_id))
+            if self._is_unknown(schema_id, written_us)
+            else None
         )
 
     def tell(self) -> None:
         """Log, at most once a minute, that messages are waiting for the registry."""
         now_s = self._clock.monotonic_s()
-        if self.fault is not None and now_s >= self._told_s + _TOLD_EVERY_S:
-            self._told_s = now_s
+        if self.fault is not None and now_s >= self._reported_s + _REPORTED_EVERY_S:
+            self._reported_s = now_s
             logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
     def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
         """Return whether the registry reported the ID as unknown long enough after the message's time."""
-        asked_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
+        requested_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
             # The message's timestamp is unusable, so require a recent response.
             written_us = now_us - 2 * _SETTLED_US
-        return asked_us is not None and asked_us >= written_us + _SETTLED_US
+        return requested_us is not None and requested_us >= written_us + _SETTLED_US
 
-    def _ask(self, schema_id: SchemaId) -> None:
+    def _request(self, schema_id: SchemaId) -> None:
         """Request a schema, and store the response if it arrives soon. Raises RegistryError."""
         question = self._question(schema_id)
-        left_s = max(0.0, question.asked_s + _GLANCE_S - self._clock.monotonic_s())
+        left_s = max(0.0, question.requested_s + _POLL_S - self._clock.monotonic_s())
         try:
-            if wait([question.answer], left_s).done:
-                schema: Schema | None = question.answer.result()
-            elif self._clock.monotonic_s() > question.asked_s + _MOST_S:
+            if wait([question.respond], left_s).done:
+                schema: Schema | None = question.respond.result()
+            elif self._clock.monotonic_s() > question.requested_s + _MOST_S:
                 raise self._silence()
             else:
                 return
         except RegistryError as error:
             if question.again_s is None:
                 question.again_s = self._clock.monotonic_s() + _AGAIN_S
-            raise self._noted(error) from None
+            raise self._recorded(error) from None
         with self._lock:
             self.fault = None
             self._questions.pop(schema_id, None)
@@ -141,24 +143,26 @@ class Schemas:
                 return
             if len(self._unknown_us) >= _MOST_UNKNOWN:
                 self._unknown_us.clear()
-            self._unknown_us[schema_id] = question.asked_us
+            self._unknown_us[schema_id] = question.requested_us
 
-    def _question(self, schema_id: SchemaId) -> _Question:
+    def _question(self, schema_id: SchemaId) -> _Request:
         """Return the request that is in flight or has just failed, or else start a new one."""
         with self._lock:
             last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
                 now_us = self._clock.now_us()
-                answer = _begun(partial(self._client.schema, schema_id))
-                last = self._questions[schema_id] = _Question(answer, now_s, now_us)
+                respond = _begun(partial(self._client.schema, schema_id))
+                last = self._questions[schema_id] = _Request(respond, now_s, now_us)
             return last
 
-    def _decoder(self, schema_id: SchemaId, members: Collection[str] | None) -> Decoder | Unusable:
+    def _decoder(
+        self, schema_id: SchemaId, members: Collection[str] | None
+    ) -> Decoder | UnusableMessage:
         schema = self._known[schema_id]
         if schema.kind != self._kind:
             name = _NAMES.get(schema.kind, "another format")
             advice = f"; that takes payload: {schema.kind}" if schema.kind in _NAMES else ""
-            return Unusable(f"{name}, not {_NAMES[self._kind]}{advice}", str(schema_id))
+            return UnusableMessage(f"{name}, not {_NAMES[self._kind]}{advice}", str(schema_id))
         try:
             return self._make(schema, members)
         except NotCompiledError:
@@ -166,31 +170,31 @@ class Schemas:
                 f"{self._registry} returns schema {schema_id} as the text of a .proto file; Protobuf "
                 "needs a registry version that supports ?format=serialized"
             )
-            raise self._noted(RegistryError(reason, is_passing=False)) from None
+            raise self._recorded(RegistryError(reason, is_transient=False)) from None
         except BadSchemaError as error:
-            return Unusable("of a schema that cannot be read", f"{schema_id}: {error}"[:200])
+            return UnusableMessage("of a schema that cannot be read", f"{schema_id}: {error}"[:200])
 
     def _silence(self) -> RegistryError:
         reason = f"{self._registry} does not respond (nothing for {_MOST_S:g} s); check {self._registry.place}"
-        return RegistryError(reason, is_passing=True)
+        return RegistryError(reason, is_transient=True)
 
-    def _noted(self, error: RegistryError) -> RegistryError:
+    def _recorded(self, error: RegistryError) -> RegistryError:
         """Record an error and return a copy, because re-raising one instance accumulates tracebacks."""
         self.fault = error.reason
-        return RegistryError(error.reason, is_passing=error.is_passing, status=error.status)
+        return RegistryError(error.reason, is_transient=error.is_transient, status=error.status)
 
 
 def _begun(ask: Callable[[], Any]) -> Future[Any]:
-    answer: Future[Any] = Future()
+    respond: Future[Any] = Future()
 
     def run() -> None:
         try:
-            answer.set_result(ask())
+            respond.set_result(ask())
         except Exception as error:  # noqa: BLE001  # raised to whoever takes the answer
-            answer.set_exception(error)
+            respond.set_exception(error)
 
     threading.Thread(target=run, name="registry", daemon=True).start()
-    return answer
+    return respond
 
 
 def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:

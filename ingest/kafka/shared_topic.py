@@ -18,7 +18,7 @@ from trilith.ingest.arrow import where
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import client, library
 from trilith.ingest.kafka.partitioners import NO_KEY, key_hashes
-from trilith.ingest.kafka.source import KafkaSource
+from trilith.ingest.kafka.source import KafkaTopicSource
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # A broker may have to create its offsets topic first.
-_ANSWER_S = 30.0
+_CALL_TIMEOUT_S = 30.0
 _POLL_S = 1.0
 
 
@@ -51,7 +51,7 @@ class Share:
     group: str
 
 
-class SharedTopic(KafkaSource):
+class SharedTopic(KafkaTopicSource):
     """One joiner's view of a topic; a ingest.joiner.inputs.SharedSource. Only read() and wait() are thread-safe."""
 
     def __init__(self, topic: KafkaTopic, view: KafkaView, share: Share) -> None:
@@ -68,7 +68,7 @@ class SharedTopic(KafkaSource):
         numbers = [self._parsed(name)[0] for name in known if name.startswith(prefix)]
         if not all(map(self._is_own, numbers)):
             self._read_all("it read all partitions before its restart")
-        if error := self._poll_reports(_ANSWER_S):
+        if error := self._poll_reports(_CALL_TIMEOUT_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
             raise SourceError(self._topic.topic, 0, f"{reason}; check the broker")
         if not numbers and not self._reads_all:
@@ -90,7 +90,7 @@ class SharedTopic(KafkaSource):
     def _select(self, numbers: Sequence[int]) -> Sequence[int]:
         self._numbers = numbers or self._numbers
         if len(numbers) % self._share.parts:
-            self._note_fallback(
+            self._record_fallback(
                 f"its {len(numbers)} partitions are not a multiple of the {self._share.parts} joiners"
             )
         return numbers if self._reads_all else [n for n in numbers if self._is_own(n)]
@@ -118,7 +118,7 @@ class SharedTopic(KafkaSource):
 
     def _sample_others(self) -> None:
         """Check the oldest records of the other partitions, whose joiners may not have started yet."""
-        whole = KafkaSource(self._topic, replace(self._view, follow=False, vouch=False))
+        whole = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
         for name in whole.partitions():
             if not self._reads_all and not self._is_own(self._parsed(name)[0]):
                 for chunk in whole.preview(name) if whole.records(name) else ():
@@ -166,10 +166,10 @@ class SharedTopic(KafkaSource):
     def _read_all(self, reason: str) -> None:
         """Add the other joiners' partitions, from their oldest messages. Raises SourceError."""
         if not self._reads_all:
-            self._note_fallback(reason)
-            self._find("beginning", _ANSWER_S)
+            self._record_fallback(reason)
+            self._find("beginning", _CALL_TIMEOUT_S)
 
-    def _note_fallback(self, reason: str) -> None:
+    def _record_fallback(self, reason: str) -> None:
         if not self._reads_all:
             self._reads_all = self.has_new_partitions = True
             logger.warning("this joiner reads all partitions of %s: %s", self._topic.topic, reason)

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 _PRODUCER, _NUMBER = "trilith.producer", "trilith.number"
 # The sequence number, the record's index in its append, and the append's record count.
 _Number = struct.Struct("<QII")
-_ANSWER_S = 30.0
+_CALL_TIMEOUT_S = 30.0
 # The newest append is searched backwards from the end of the partition. Each step reads twice as many offsets.
 _FIRST_STEP = 10_000
 
@@ -76,7 +76,7 @@ class KafkaSink:
         # Whether to send messages one by one, because the topic rejects batches of the usual size.
         self._is_alone = False
         # The broker's delivery errors, by record index.
-        self._refused: dict[int, Any] = {}
+        self._rejected: dict[int, Any] = {}
         self._newest = _Append()
         self.topic_partitions = 0
         self._begin()
@@ -97,7 +97,7 @@ class KafkaSink:
         values = dict(enumerate(map(msgspec.json.encode, records.to_pylist())))
         count = len(values)
         while too_large := self._write(values, sequence, count):
-            if self._refused and not self._is_alone:
+            if self._rejected and not self._is_alone:
                 self._is_alone = True
             else:
                 logger.error(
@@ -113,7 +113,7 @@ class KafkaSink:
     def _write(self, values: Mapping[int, bytes], sequence: int, count: int) -> set[int]:
         """Send an append's missing records. If any are too large, return their indices and do not commit."""
         there = self._newest.places if sequence == self._newest.sequence else set()
-        too_large, self._refused = set(), {}
+        too_large, self._rejected = set(), {}
         size = self._kafka.KafkaError.MSG_SIZE_TOO_LARGE
         try:
             for place, value in values.items():
@@ -124,13 +124,15 @@ class KafkaSink:
                         if error.args[0].code() != size:
                             raise
                         too_large.add(place)
-            left = self._producer.flush(_ANSWER_S)
-            others = [error for error in self._refused.values() if error.code() != size]
+            left = self._producer.flush(_CALL_TIMEOUT_S)
+            others = [error for error in self._rejected.values() if error.code() != size]
             if left or others:
-                raise self._failure(others[0].str() if others else f"no reply for {_ANSWER_S:g} s")
-            too_large |= self._refused.keys()
+                raise self._failure(
+                    others[0].str() if others else f"no reply for {_CALL_TIMEOUT_S:g} s"
+                )
+            too_large |= self._rejected.keys()
             if self._is_begun and not too_large:
-                self._producer.commit_transaction(_ANSWER_S)
+                self._producer.commit_transaction(_CALL_TIMEOUT_S)
                 self._is_begun = False
         except (self._kafka.KafkaException, SystemError) as error:
             # After a fatal error the client still calls _delivered, which Python turns into SystemError.
@@ -169,7 +171,7 @@ class KafkaSink:
     def _delivered(self, place: int, error: Any, message: Any) -> None:
         del message
         if error is not None:
-            self._refused[place] = error
+            self._rejected[place] = error
 
     def _begin(self) -> None:
         """Take over from the previous producer of this name. After a SinkError, the next append retries."""
@@ -195,9 +197,9 @@ class KafkaSink:
         codes = self._kafka.KafkaError
         try:
             self._producer = client("Producer", settings)
-            self._producer.init_transactions(_ANSWER_S)
-        except SourceSpecError as refusal:
-            return str(refusal)
+            self._producer.init_transactions(_CALL_TIMEOUT_S)
+        except SourceSpecError as rejection:
+            return str(rejection)
         except self._kafka.KafkaException as failure:
             error = failure.args[0]
             is_timeout = error.code() == codes._TIMED_OUT  # noqa: SLF001
@@ -210,7 +212,7 @@ class KafkaSink:
             if self._has_transactions or not (is_timeout or is_rejected):
                 raise self._failure(error.str()) from failure
             if is_timeout:
-                self._answered(self._producer.list_topics, self._topic.topic)
+                self._responded(self._producer.list_topics, self._topic.topic)
                 # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
                 if self._has_open_transaction():
                     raise self._failure(f"a transaction is still open ({error.str()})") from failure
@@ -221,7 +223,7 @@ class KafkaSink:
     def _has_open_transaction(self) -> bool:
         """Check for messages that may yet be committed. Sending them again could duplicate them."""
         written, decided = (
-            self._answered(self._reader(level).bounds, self._partition)[1]
+            self._responded(self._reader(level).bounds, self._partition)[1]
             for level in ("read_uncommitted", "read_committed")
         )
         return bool(decided < written)
@@ -252,10 +254,10 @@ class KafkaSink:
     def _recovered(self) -> _Append:
         """Find this producer's newest append, however long it is and however much was written after it."""
         reader = self._reader("read_committed")
-        self.topic_partitions = len(self._answered(reader.partitions))
+        self.topic_partitions = len(self._responded(reader.partitions))
         if self._partition >= self.topic_partitions:
             raise SinkError(f"there is no partition {self._where}; create the topic first")
-        oldest, end = self._answered(reader.bounds, self._partition)
+        oldest, end = self._responded(reader.bounds, self._partition)
         sequence, count, places = 0, 0, set[int]()
         step, has_earlier = _FIRST_STEP, False
         while end > oldest:
@@ -269,7 +271,7 @@ class KafkaSink:
             if has_earlier or (sequence and len(places) == count):
                 return _Append(sequence, count, places)
             end, step = begin, step * 2
-        if places and self._answered(reader.bounds, self._partition)[0] > 0:
+        if places and self._responded(reader.bounds, self._partition)[0] > 0:
             # Retention has deleted the start of the append.
             places.update(range(min(places)))
         return _Append(sequence, count, places)
@@ -287,20 +289,22 @@ class KafkaSink:
                     yield _Number.unpack(headers[_NUMBER])
             if reader.is_gone(self._partition):
                 # Retention deletes messages while they are read.
-                oldest, _ = self._answered(reader.bounds, self._partition)
+                oldest, _ = self._responded(reader.bounds, self._partition)
                 at = max(oldest, at)
                 reader.open(self._partition, at)
-            if clock.monotonic_s() > heard_s + _ANSWER_S:
-                raise SinkError(f"{self._where} cannot be read: no response for {_ANSWER_S:g} s")
+            if clock.monotonic_s() > heard_s + _CALL_TIMEOUT_S:
+                raise SinkError(
+                    f"{self._where} cannot be read: no response for {_CALL_TIMEOUT_S:g} s"
+                )
         reader.close(self._partition)
 
     def _reader(self, isolation: str) -> TopicConsumer:
         settings = {**self._topic.settings, "isolation.level": isolation}
         return TopicConsumer(replace(self._topic, settings=settings))
 
-    def _answered(self, ask: Callable[..., Any], *about: Any) -> Any:
+    def _responded(self, ask: Callable[..., Any], *about: Any) -> Any:
         try:
-            return ask(*about, _ANSWER_S)
+            return ask(*about, _CALL_TIMEOUT_S)
         except self._kafka.KafkaException as error:
             raise SinkError(
                 f"no broker responds at {self._topic.servers}: {error.args[0].str()}"

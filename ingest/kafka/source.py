@@ -15,7 +15,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.clock import SystemClock
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import library
 from trilith.ingest.kafka.consumer import TopicConsumer
@@ -23,7 +23,7 @@ from trilith.ingest.kafka.identity import TopicIdentity
 from trilith.ingest.kafka.payload import payload_of
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
-from trilith.ingest.kafka.schemas import Schemas
+from trilith.ingest.kafka.schemas import SchemaCache
 from trilith.ingest.sources.stored_columns import names_within
 from trilith.ingest.stream.events import PREVIEWED_RECORDS, lost_chunks, quiet_chunk
 
@@ -42,9 +42,9 @@ logger = logging.getLogger(__name__)
 
 # TOPIC/NUMBER+FIRST, where FIRST is the offset of the message at position 0.
 _PARTITION = re.compile(r"(?P<topic>.*)/(?P<number>[0-9]+)(?:\+(?P<first>[0-9]+))?", re.DOTALL)
-_ANSWER_S = 10.0
+_CALL_TIMEOUT_S = 10.0
 # A short timeout for checks that must not block the caller.
-_GLANCE_S = 1.0
+_POLL_S = 1.0
 # When reading up to the current end, a broker that is silent for this long is an error.
 _MOST_SILENT_S = 60.0
 # A broker that has just become a partition's leader may report a stale end offset for this long.
@@ -77,7 +77,7 @@ class KafkaView:
     counted_us: str | None = None
 
 
-class KafkaSource:
+class KafkaTopicSource:
     """A source that reads a Kafka topic, live or up to its current end. Thread-safe.
 
     Partitions that are added later are read from their beginning.
@@ -88,7 +88,7 @@ class KafkaSource:
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
         self._view = view
-        self._schemas: Schemas | None = None
+        self._schemas: SchemaCache | None = None
         self._payload = self._open_payload()
         # Partitions whose next message waits for its schema.
         self._held: set[str] = set()
@@ -98,7 +98,7 @@ class KafkaSource:
         self._identity = TopicIdentity(topic, self._clock) if view.follow else None
         # The truncated partitions, each with the offset up to which it had been read.
         self._cut_off: set[tuple[str, int]] = set()
-        self._find(view.begin, _ANSWER_S)
+        self._find(view.begin, _CALL_TIMEOUT_S)
 
     @property
     def is_live(self) -> bool:
@@ -107,7 +107,7 @@ class KafkaSource:
     def partitions(self) -> Sequence[str]:
         if self._view.follow:
             try:
-                self._find("beginning", _GLANCE_S)
+                self._find("beginning", _POLL_S)
             except SourceError as error:
                 logger.warning("%s", error)
         return [name for _, name in sorted(self._names.items())]
@@ -138,8 +138,8 @@ class KafkaSource:
     def why_unread(self) -> str | None:
         if self._held and self._schemas is not None and self._schemas.fault is not None:
             return self._schemas.fault
-        answered_s = 0.0 if self._identity is None else self._identity.answered_s
-        if not self._consumer.is_down(answered_s):
+        responded_s = 0.0 if self._identity is None else self._identity.responded_s
+        if not self._consumer.is_down(responded_s):
             return None
         return f"no Kafka broker responds at {self._topic.servers}"
 
@@ -161,7 +161,7 @@ class KafkaSource:
         With a registry, also include requested columns that the oldest or newest messages' schemas declare.
         """
         view = replace(self._view, columns=None, follow=False, begin="beginning", skip_lost=False)
-        return KafkaSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
+        return KafkaTopicSource(self._topic, view)._columns(self._view.columns or ())  # noqa: SLF001
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         return self._reading(partition, begin)
@@ -172,9 +172,9 @@ class KafkaSource:
             return payload_of(view.payload, view.columns)
         if view.registry is None:
             raise SourceSpecError(f"{view.payload} messages need a schema registry")
-        self._schemas = Schemas(view.registry, view.payload, self._topic.topic, self._clock)
+        self._schemas = SchemaCache(view.registry, view.payload, self._topic.topic, self._clock)
         try:
-            self._schemas.greet()
+            self._schemas.check_connection()
         except RegistryError as error:
             raise SourceError(self._topic.topic, 0, error.reason) from None
         return SchemaPayload(
@@ -209,7 +209,7 @@ class KafkaSource:
         if self._schemas is None:
             yield from self._payload.chunks(partition, first, begin, messages)
             return
-        attention, heard_s = Attention(self._clock), 0.0
+        attention, heard_s = Stopwatch(self._clock), 0.0
         try:
             while True:
                 try:
@@ -219,7 +219,7 @@ class KafkaSource:
                         yield chunk
                         heard_s = attention.look()
                 except RegistryError as error:
-                    is_over = not error.is_passing or attention.look() > heard_s + _MOST_SILENT_S
+                    is_over = not error.is_transient or attention.look() > heard_s + _MOST_SILENT_S
                     if is_over and not self._view.follow:
                         raise SourceError(partition, begin, error.reason) from None
                     self._schemas.tell()
@@ -239,7 +239,7 @@ class KafkaSource:
         number, first = self._parsed(partition)
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)
-        attention = Attention(self._clock)
+        attention = Stopwatch(self._clock)
         heard_s = again_s = vouched_s = 0.0
         try:
             while True:
@@ -277,7 +277,7 @@ class KafkaSource:
                     is_at_end = opened.is_at_end and not opened.messages
                     if self._view.vouch and is_at_end:
                         is_at_end = now_s >= vouched_s and self._consumer.is_still_at_end(
-                            number, _GLANCE_S
+                            number, _POLL_S
                         )
                         if is_at_end:
                             vouched_s = now_s + _VOUCH_EVERY_S
@@ -373,7 +373,7 @@ class KafkaSource:
 
     def _bounds(self, number: int) -> tuple[int, int]:
         try:
-            return self._consumer.bounds(number, _ANSWER_S)
+            return self._consumer.bounds(number, _CALL_TIMEOUT_S)
         except library().KafkaException as error:
             raise SourceError(
                 f"{self._topic.topic}/{number}",

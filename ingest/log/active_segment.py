@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgpack
 
-from trilith.ingest.log.frame import Kind, encode_frame
+from trilith.ingest.log.frame import FrameKind, encode_frame
 from trilith.ingest.log.records import encode_records, encode_schema
 from trilith.ingest.log.segment import (
     INDEXED_BYTES,
@@ -108,16 +108,16 @@ class ActiveSegment:
                 schema_at = at
                 self._schemas[records.schema] = at
                 body = encode_schema(records.schema)
-                frames.append(self._frame(Kind.SCHEMA, offset, now_us, body=body))
+                frames.append(self._frame(FrameKind.SCHEMA, offset, now_us, body=body))
                 at += len(frames[-1])
             self._latest = (records.schema, schema_at)
             if not entry and at - self._indexed_at >= INDEXED_BYTES:
                 entry, self._indexed_at = index_entry(offset, at), at
             frame = self._frame(
-                Kind.RECORDS,
+                FrameKind.RECORDS,
                 offset,
                 now_us,
-                note=msgpack.packb(notes),
+                record=msgpack.packb(notes),
                 records=records.num_rows,
                 schema_at=schema_at,
                 body=encode_records(records),
@@ -159,12 +159,12 @@ class ActiveSegment:
 
     def _frame(
         self,
-        kind: Kind,
+        kind: FrameKind,
         offset: int,
         now_us: int,
         *,
         body: memoryview,
-        note: bytes = b"",
+        record: bytes = b"",
         records: int = 0,
         schema_at: int = 0,
     ) -> bytes:
@@ -173,7 +173,7 @@ class ActiveSegment:
             offset=offset,
             durable=self.durable,
             written_us=now_us,
-            note=note,
+            record=record,
             records=records,
             schema_at=schema_at,
             body=body,

@@ -37,7 +37,7 @@ MOST_FRAME_BYTES = 1 << 30
 _BLOCK_BYTES, _SMALL_BYTES = 1 << 20, 64 << 10
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     """The type of a frame. The numbers are part of the file format."""
 
     START = 1
@@ -51,7 +51,7 @@ class Frame:
 
     position, size, schema_at: The frame's byte range in the segment, and the position of its schema frame.
     offset: The offset of its first record, or of the next record if it has none.
-    durable: How many bytes of the segment were durable when the frame was written. `note` is msgpack.
+    durable: How many bytes of the segment were durable when the frame was written. `record` is msgpack.
     """
 
     kind: int
@@ -62,7 +62,7 @@ class Frame:
     durable: int
     written_us: int
     schema_at: int
-    note: memoryview
+    record: memoryview
     body: memoryview
 
     @property
@@ -71,18 +71,18 @@ class Frame:
 
 
 def encode_frame(
-    kind: Kind,
+    kind: FrameKind,
     *,
     offset: int,
     durable: int,
     written_us: int,
-    note: bytes,
+    record: bytes,
     records: int = 0,
     schema_at: int = 0,
     body: bytes | memoryview = b"",
 ) -> bytes:
     """Serialize a frame. See Frame for the arguments."""
-    note_bytes = note + bytes(-len(note) % ALIGNMENT)
+    note_bytes = record + bytes(-len(record) % ALIGNMENT)
     content = b"".join([note_bytes, body, bytes(-len(body) % ALIGNMENT)])
     header = _HEADER.pack(
         MAGIC,
@@ -90,7 +90,7 @@ def encode_frame(
         kind,
         0,
         records,
-        len(note),
+        len(record),
         HEADER_BYTES + len(content),
         offset,
         durable,

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
-from trilith.ingest.log.frame import Kind, next_frame, read_frames
+from trilith.ingest.log.frame import FrameKind, next_frame, read_frames
 from trilith.ingest.log.lease import NoWriter
 from trilith.ingest.log.records import decode_records, decode_schema
 from trilith.ingest.log.recovery import read_tail
@@ -56,10 +56,10 @@ class LogReader:
             self._seen = found
         return self._seen
 
-    def signs_of_life(self) -> tuple[int, int]:
+    def writer_heartbeat(self) -> tuple[int, int]:
         """Return the writer's liveness counters. Raises OSError."""
         self.watermark()
-        return (0, 0) if self._marks is None else self._marks.signs_of_life()
+        return (0, 0) if self._marks is None else self._marks.writer_heartbeat()
 
     def present_end(self) -> Watermark:
         """Return the end of the durable records, even if the writer has crashed.
@@ -101,7 +101,7 @@ class LogReader:
                 found = [
                     decode_schema(frame.body)
                     for frame in file.frames(0, limit)
-                    if frame.kind == Kind.SCHEMA
+                    if frame.kind == FrameKind.SCHEMA
                 ]
             if found:
                 return found
@@ -151,7 +151,7 @@ class LogCursor:
         begin, schema_at, failure = self.offset, 0, None
         try:
             for frame in file.frames(self._position, limit):
-                if frame.kind == Kind.RECORDS and frame.end > self.offset:
+                if frame.kind == FrameKind.RECORDS and frame.end > self.offset:
                     is_other = frame.schema_at != schema_at
                     if held and (is_other or frame.end - begin > most_rows):
                         yield begin, _joined(held)
@@ -186,7 +186,9 @@ class LogCursor:
         elif self._file is not None:
             file = self._file
             frame = next_frame(file.fd, str(file.segment.path), self._position, file.size())
-            while frame is not None and (frame.kind != Kind.RECORDS or not file.can_read(frame)):
+            while frame is not None and (
+                frame.kind != FrameKind.RECORDS or not file.can_read(frame)
+            ):
                 last = frame.position + frame.size - 1
                 frame = next_frame(file.fd, str(file.segment.path), last, file.size())
             if frame is not None:
@@ -254,7 +256,7 @@ class _SegmentFile:
         schema = self._schemas.get(frame.schema_at)
         if schema is None:
             found = next(self.frames(frame.schema_at, frame.position), None)
-            if found is None or found.kind != Kind.SCHEMA:
+            if found is None or found.kind != FrameKind.SCHEMA:
                 raise CorruptSegmentError(
                     str(self.segment.path), frame.schema_at, "a schema is missing"
                 )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
-from trilith.ingest.log.frame import Kind, next_frame, read_frames
+from trilith.ingest.log.frame import FrameKind, next_frame, read_frames
 from trilith.ingest.log.segment import INDEXED_BYTES, Producer, index_entry, start_of
 
 if TYPE_CHECKING:
@@ -89,12 +89,12 @@ def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
 
 
 def _take(tail: Tail, frame: Frame) -> None:
-    if frame.kind == Kind.START:
+    if frame.kind == FrameKind.START:
         start = start_of(frame)
         tail.identity = start.identity
         tail.producers.update(start.producers)
-    elif frame.kind == Kind.RECORDS:
-        for name, sequence in msgpack.unpackb(frame.note):
+    elif frame.kind == FrameKind.RECORDS:
+        for name, sequence in msgpack.unpackb(frame.record):
             tail.producers[name] = Producer(sequence, frame.written_us)
         if frame.position - tail.indexed_at >= INDEXED_BYTES:
             tail.index += index_entry(frame.offset, frame.position)

@@ -18,7 +18,7 @@ import msgpack
 import numpy as np
 
 from trilith.ingest.errors import CorruptSegmentError
-from trilith.ingest.log.frame import Kind, encode_frame, read_frames
+from trilith.ingest.log.frame import FrameKind, encode_frame, read_frames
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -88,11 +88,11 @@ def encode_start(
     """Serialize the first frame of a segment."""
     known = [[name, one.sequence, one.seen_us] for name, one in producers.items()]
     return encode_frame(
-        Kind.START,
+        FrameKind.START,
         offset=offset,
         durable=0,
         written_us=written_us,
-        note=msgpack.packb([identity, known]),
+        record=msgpack.packb([identity, known]),
     )
 
 
@@ -103,14 +103,14 @@ def read_start(segment: Segment) -> Start:
         frame = next(read_frames(fd, str(segment.path), 0, os.fstat(fd).st_size), None)
     finally:
         os.close(fd)
-    if frame is None or frame.kind != Kind.START or frame.offset != segment.first:
+    if frame is None or frame.kind != FrameKind.START or frame.offset != segment.first:
         raise CorruptSegmentError(str(segment.path), 0, "the segment header is missing")
     return start_of(frame)
 
 
 def start_of(frame: Frame) -> Start:
     """Parse the first frame of a segment."""
-    identity, known = msgpack.unpackb(frame.note)
+    identity, known = msgpack.unpackb(frame.record)
     producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
     return Start(identity, producers, frame.written_us, frame.size)
 

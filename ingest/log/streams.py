@@ -103,15 +103,15 @@ class LogStreams:
         """Open the streams whose last writer sent heartbeats, because readers wait for its successor."""
         for name in self.names():
             try:
-                if LogReader(self.folder / name).signs_of_life()[1]:
+                if LogReader(self.folder / name).writer_heartbeat()[1]:
                     self.stream(name)
             except (SinkError, CorruptSegmentError, OSError) as error:
                 logger.warning("cannot open stream %s yet: %s", name, error)
 
-    def give_signs(self) -> None:
+    def write_heartbeats(self) -> None:
         """Write a heartbeat to every open stream. Raises LogWriteError."""
         for log in list(self._open.values()):
-            log.give_sign()
+            log.write_heartbeat()
 
     def remove_old(self) -> None:
         """Apply retention to every open stream. Raises LogWriteError."""

@@ -64,13 +64,13 @@ class WatermarkFile:
         fields = _FIELDS.pack(mark.segment, mark.position, mark.end)
         os.pwrite(self._fd, fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields)), 0)
 
-    def signs_of_life(self) -> tuple[int, int]:
+    def writer_heartbeat(self) -> tuple[int, int]:
         """Return the last writer's process ID and heartbeat count, which is 0 if it sends none."""
         data = os.pread(self._fd, _LIFE.size, _LIFE_AT)
         process, count = _LIFE.unpack(data) if len(data) == _LIFE.size else (0, 0)
         return process, count
 
-    def give_sign(self, count: int) -> None:
+    def write_heartbeat(self, count: int) -> None:
         """Write this process's heartbeat. Raises OSError."""
         os.pwrite(self._fd, _LIFE.pack(os.getpid(), count), _LIFE_AT)
 

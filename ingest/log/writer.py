@@ -17,12 +17,12 @@ from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
 from trilith.ingest.log.active_segment import ActiveSegment
 from trilith.ingest.log.frame import MOST_FRAME_BYTES
+from trilith.ingest.log.group_commit import GroupCommitQueue
 from trilith.ingest.log.lease import LogLease
 from trilith.ingest.log.records import filled_nulls, storable
 from trilith.ingest.log.recovery import read_tail
 from trilith.ingest.log.retention import FullSegment, Retention, committed_offsets, removable
 from trilith.ingest.log.segment import NEW_SUFFIX, Producer, read_start, segment_at, segments
-from trilith.ingest.log.turns import Turns
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
 if TYPE_CHECKING:
@@ -99,11 +99,11 @@ class LogWriter:
         self.folder = folder
         self._clock = clock
         self._settings = settings or LogSettings()
-        self._turns: Turns[_Append | _Chore] = Turns(_group_size, self._do)
+        self._turns: GroupCommitQueue[_Append | _Chore] = GroupCommitQueue(_group_size, self._do)
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
         self._end = self._signs = 0
-        self._refused_until_s = 0.0
+        self._rejected_until_s = 0.0
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._lease = LogLease(folder)  # 1
@@ -111,7 +111,7 @@ class LogWriter:
             raise LogWriteError(str(folder), error) from error
         try:
             self._mark = WatermarkFile(folder, writable=True)
-            self._mark.give_sign(0)
+            self._mark.write_heartbeat(0)
             self._active = self._opened()
             self._publish()  # 4
             self._mark.sync()
@@ -207,7 +207,7 @@ class LogWriter:
             failure = None
         except OSError as error:
             failure = LogWriteError(str(self.folder), error)
-            self._refused_until_s = self._clock.monotonic_s() + _AGAIN_S
+            self._rejected_until_s = self._clock.monotonic_s() + _AGAIN_S
         except SinkError as error:
             failure = error
         finally:
@@ -298,19 +298,19 @@ class LogWriter:
             except LogWriteError as error:
                 logger.error("%s", error)  # noqa: TRY400  # the error says it all
 
-    def give_sign(self) -> None:
+    def write_heartbeat(self) -> None:
         """Write a heartbeat, which tells readers that all records are visible and appends are working.
 
         Once started, heartbeats must continue. The call blocks if the disk hangs, and writes no heartbeat
         while appends fail or await a sync. Raises LogWriteError.
         """
-        self._alone(self._give_sign)
+        self._alone(self._write_heartbeat)
 
-    def _give_sign(self) -> None:
+    def _write_heartbeat(self) -> None:
         is_all_read = self._durable_end == self._end
-        if is_all_read and self._clock.monotonic_s() >= self._refused_until_s:
+        if is_all_read and self._clock.monotonic_s() >= self._rejected_until_s:
             self._signs += 1
-            self._mark.give_sign(self._signs)
+            self._mark.write_heartbeat(self._signs)
 
     def remove_old(self) -> None:
         """Delete the segments that exceed settings.retention and that no consumer needs.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.ingest.sources.files import DataFile
-    from trilith.ingest.sources.plain_numbers import PlainNumbers
+    from trilith.ingest.sources.localized_numbers import NumberNormalizer
 
 
 class DelimitedReader:
@@ -46,7 +46,7 @@ class DelimitedReader:
         select: Sequence[str] | None = None,
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
         known: Sequence[str] = (),
-        numbers: PlainNumbers | None = None,
+        numbers: NumberNormalizer | None = None,
         last_lines: LastLines | None = None,
     ) -> None:
         """known: Column names, besides `select`, that help to find the header.

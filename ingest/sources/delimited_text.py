@@ -18,7 +18,7 @@ from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.headers import split_fields
 from trilith.ingest.sources.quoting import FieldRewriter
 from trilith.ingest.sources.records import printable, split_records
-from trilith.ingest.stream.events import EventChunk, Rejected
+from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class RecordParser:
         if bad:
             good = np.ones(len(offsets), np.bool_)
             good[[i for i, _, _ in bad]] = False
-            found = (Rejected(partition, int(offsets[i]), why, what) for i, why, what in bad)
+            found = (RejectedRecord(partition, int(offsets[i]), why, what) for i, why, what in bad)
             rejected = sorted([*rejected, *found], key=attrgetter("offset"))
             offsets = offsets[good]
         span = Span(partition, text.begin, text.end)

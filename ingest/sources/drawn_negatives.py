@@ -17,8 +17,8 @@ from xxhash import xxh3_64_intdigest
 from trilith.base.section import Text, key, section
 from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.errors import SourceSpecError
-from trilith.ingest.sources.parts import go_on
-from trilith.ingest.stream.events import EventChunk, KnownByContent, preview, recognise
+from trilith.ingest.sources.parts import resume
+from trilith.ingest.stream.events import ContentAddressedSource, EventChunk, preview, recognise
 from trilith.ingest.stream.hashing import mixed, uniform
 from trilith.model.explode import LABEL
 from trilith.model.fids import column_fids
@@ -146,18 +146,18 @@ class DrawnNegativesOfKnown(DrawnNegatives):
     def recognise(self, known: Collection[str]) -> list[str]:
         return recognise(self._source, known)
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         own = {name: at // self._each for name, at in learned.items()}
-        go_on(self._source, own, event_ts_us)
+        resume(self._source, own, event_ts_us)
 
     def records(self, partition: str) -> int:
-        assert isinstance(self._source, KnownByContent)  # noqa: S101  # see with_negatives()
+        assert isinstance(self._source, ContentAddressedSource)  # noqa: S101  # see with_negatives()
         return self._source.records(partition) * self._each
 
 
 def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
     """Wrap a source so that sampled negatives follow each record."""
-    kind = DrawnNegativesOfKnown if isinstance(source, KnownByContent) else DrawnNegatives
+    kind = DrawnNegativesOfKnown if isinstance(source, ContentAddressedSource) else DrawnNegatives
     return kind(source, spec)
 
 

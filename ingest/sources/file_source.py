@@ -12,7 +12,13 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
 from trilith.ingest.sources.fingerprint import HEAD_BYTES, head_of
-from trilith.ingest.sources.parts import Part, PartReader, SortsFiles, parts_in_order, parts_sorted
+from trilith.ingest.sources.parts import (
+    FilePart,
+    PartReader,
+    SortsFiles,
+    parts_in_order,
+    parts_sorted,
+)
 from trilith.ingest.sources.recognition import KnownPartitions, name_partitions
 
 if TYPE_CHECKING:
@@ -32,7 +38,7 @@ _MOST_LOOKS = 50
 # More records than any file has.
 _BEYOND = 1 << 60
 _DIGITS = re.compile(r"(\d+)")
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 
 class FileSource:
@@ -79,7 +85,7 @@ class FileSource:
                 self._name_all(())
             return list(self._parts)
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         if event_ts_us is None:
             return  # a partition's name tells a worker which records it covers
         with self._naming:
@@ -129,19 +135,19 @@ class FileSource:
         try:
             yield from read(self._file(partition, begin))
         except MovedError:
-            self._look_again()
+            self._rescan()
             yield from read(self._file(partition, begin))
 
-    def _ask(self, partition: str, question: Callable[[DataFile], _Answer]) -> _Answer:
+    def _request(self, partition: str, question: Callable[[DataFile], _Response]) -> _Response:
         """Call a function on a partition's file, finding the file again if it was renamed."""
         try:
             return question(self._file(partition, 0))
         except MovedError:
-            self._look_again()
+            self._rescan()
             return question(self._file(partition, 0))
 
     def _file(self, partition: str, begin: int) -> KnownFile:
-        name = Part.named(partition).file
+        name = FilePart.named(partition).file
         file = (self._files or {}).get(name)
         if file is None:
             with self._naming:
@@ -156,25 +162,25 @@ class FileSource:
             # The caller, such as a store, knows files by other names than were assigned here.
             self._thought_of = frozenset()
         self._known |= frozenset(known)
-        in_use = {Part.named(one).file for one in self._known}
+        in_use = {FilePart.named(one).file for one in self._known}
         named, notes = self._recognised(in_use | self._thought_of)
         self._thought_of |= named.keys()
         self._files = dict(sorted(named.items(), key=lambda entry: natural_key(entry[0])))
         self._notes += notes
-        known_parts: dict[str, list[Part]] = defaultdict(list)
-        for part in map(Part.named, self._known):
+        known_parts: dict[str, list[FilePart]] = defaultdict(list)
+        for part in map(FilePart.named, self._known):
             known_parts[part.file].append(part)
         self._parts = [
             part.name for name in self._files for part in self._parts_of(name, known_parts[name])
         ]
 
-    def _parts_of(self, name: str, known: Sequence[Part]) -> Sequence[Part]:
+    def _parts_of(self, name: str, known: Sequence[FilePart]) -> Sequence[FilePart]:
         sorts = self._sorts
         if sorts is None:
             return parts_in_order(name, known, self._learned)
 
-        def was_learned_in_place(part: Part, records: int) -> bool:
-            return self._ask(
+        def was_learned_in_place(part: FilePart, records: int) -> bool:
+            return self._request(
                 part.name, lambda file: sorts.was_learned_in_place(file, records, self._until_us)
             )
 
@@ -191,10 +197,10 @@ class FileSource:
         file = self._file(name, 0)
         seen = (file.path, file.fingerprint)
         if seen not in self._counts:
-            self._counts[seen] = self._ask(name, sorts.count)
+            self._counts[seen] = self._request(name, sorts.count)
         return self._counts[seen]
 
-    def _look_again(self) -> None:
+    def _rescan(self) -> None:
         """Find the existing partitions' files under their new names. New files wait for the next run."""
         with self._naming:
             before, self._all = self._files or {}, self._listed()
@@ -228,8 +234,8 @@ class FileSource:
                 self._all = self._listed()
                 continue
             return named, notes + more
-        note = "files are being renamed or deleted faster than they can be identified; restart the job later"
-        return {name: file for name, file in (self._files or {}).items() if name in known}, [note]
+        record = "files are being renamed or deleted faster than they can be identified; restart the job later"
+        return {name: file for name, file in (self._files or {}).items() if name in known}, [record]
 
     def _is_empty(self, file: DataFile) -> bool:
         """Return whether a file has no records yet. A header alone cannot identify a file."""

@@ -112,9 +112,11 @@ class DataFile:
             ) from error
         except Exception as error:
             # Clients of object stores raise errors of many kinds.
-            told = redacted(str(error), *secrets_of(self.path))
+            reported = redacted(str(error), *secrets_of(self.path))
             raise SourceError(
-                self.partition, 0, f"cannot open {self}: {told}; check the path and the permissions"
+                self.partition,
+                0,
+                f"cannot open {self}: {reported}; check the path and the permissions",
             ) from error
 
     def beside(self, name: str) -> DataFile | None:
@@ -143,11 +145,11 @@ def find_files(url: str) -> Sequence[DataFile]:
         # Object store clients raise many kinds of errors, which may contain the URL.
         if isinstance(filesystem, LocalFileSystem) and not isinstance(error, OSError):
             raise
-        told = redacted(f"{type(error).__name__}: {error}", *secrets_of(url))
+        reported = redacted(f"{type(error).__name__}: {error}", *secrets_of(url))
         raise ListingError(
             _shown(url),
             0,
-            f"the files cannot be listed: {told}; check the path, the network and the credentials",
+            f"the files cannot be listed: {reported}; check the path, the network and the credentials",
         ) from None
 
 
@@ -178,7 +180,7 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
         base = root
         found = filesystem.find(root)
         if tables := tables_among(found):
-            _refuse_tables(url, filesystem, root, tables)
+            _reject_tables(url, filesystem, root, tables)
         paths = [path for path in found if not _hidden(path, root)]
         nothing = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
@@ -188,7 +190,7 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     elif _GLOB_SIGNS & set(root):
         base, paths = _matches(filesystem, root)
         if tables := tables_around(filesystem, paths):
-            _refuse_tables(url, filesystem, root, tables)
+            _reject_tables(url, filesystem, root, tables)
         nothing = "no file matches this pattern; check the path, or quote it in the shell"
     else:
         raise SourceError(_shown(url), 0, "no such file or folder; check the path")
@@ -197,7 +199,7 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
     return [DataFile(_printable(_relative(path, base)), path, filesystem) for path in sorted(paths)]
 
 
-def _refuse_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
+def _reject_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
     """Raise SourceSpecError for a table's folder, whose files are not all current data."""
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
@@ -222,8 +224,8 @@ def located(url: str) -> tuple[Any, str]:
         filesystem, root = fsspec.core.url_to_fs(url)
     except Exception as error:
         # File system clients raise many kinds of errors. The HDFS client, for example, may lack Java.
-        told = redacted(str(error), *secrets_of(url)).partition("\n")[0]
-        raise SourceSpecError(f"cannot open {printable_url(url)}: {told}") from error
+        reported = redacted(str(error), *secrets_of(url)).partition("\n")[0]
+        raise SourceSpecError(f"cannot open {printable_url(url)}: {reported}") from error
     return filesystem, root
 
 

@@ -63,7 +63,7 @@ class FollowedFiles(FileSource):
         self._unchanged: frozenset[str] = frozenset()
         self._all = self._listed()
         self._bookmarks: dict[str, Bookmarks] = {}
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
         self._stamp: dict[str, _Stamp] = {}
 
     def partitions(self) -> Sequence[str]:
@@ -75,8 +75,8 @@ class FollowedFiles(FileSource):
         """Match files to known partitions, returning each note only once."""
         with self._naming:
             self._refresh()
-            notes = [note for note in super().recognise(known) if note not in self._told]
-            self._told.update(notes)
+            notes = [record for record in super().recognise(known) if record not in self._reported]
+            self._reported.update(notes)
             return notes
 
     def wait(self, timeout_s: float) -> None:
@@ -100,7 +100,7 @@ class FollowedFiles(FileSource):
                 looks += 1
                 if looks > _MOST_LOOKS:
                     raise SourceError(partition, at, error.reason) from error
-                self._look_again()
+                self._rescan()
 
     def _is_replaced(self, file: DataFile, stamp: _Stamp | None) -> bool:
         """Return whether an object store has a newer object under the name of an open file."""
@@ -173,11 +173,11 @@ class FollowedFiles(FileSource):
                 )
                 self._name_all(())
 
-    def _look_again(self) -> None:
+    def _rescan(self) -> None:
         with self._naming:
             self._unchanged = frozenset()
             self._stamp = {}  # a truncated file holds new records
-            super()._look_again()
+            super()._rescan()
 
 
 @dataclass(frozen=True, slots=True)

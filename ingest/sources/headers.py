@@ -53,9 +53,9 @@ def find_header(
     first = Header(header_names(lines[0], file_format), 0, file_format)
     if len(file_format.delimiter) > 1:
         return first
-    told = _DELIMITER_LINE.fullmatch(lines[0].strip())
-    if told and lines[1:]:
-        file_format = replace(file_format, delimiter=told[1])
+    reported = _DELIMITER_LINE.fullmatch(lines[0].strip())
+    if reported and lines[1:]:
+        file_format = replace(file_format, delimiter=reported[1])
         found = find_header(lines[1:], file_format, known)
         return found._replace(before=found.before + 1)
     if not known:

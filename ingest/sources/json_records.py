@@ -11,11 +11,11 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from trilith.ingest.sources.fast_json import LEAST_BYTES, is_plain, plain_columns
 from trilith.ingest.sources.json_columns import all_members, json_column, member, objects_as_columns
-from trilith.ingest.sources.json_types import misfits
-from trilith.ingest.sources.plain_json import LEAST_BYTES, is_plain, plain_columns
+from trilith.ingest.sources.json_types import invalid_records
 from trilith.ingest.sources.records import printable
-from trilith.ingest.stream.events import EventChunk, Rejected, reject_rows
+from trilith.ingest.stream.events import EventChunk, RejectedRecord, reject_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     Encoding = Literal["json", "msgpack"]
 
 # The errors that msgspec raises for invalid input.
-_REFUSALS = (msgspec.MsgspecError, UnicodeError, RecursionError)
+_REJECTIONS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 # null in JSON and in msgpack.
 _NOTHING = (b"null", b"\xc0")
 
@@ -64,7 +64,11 @@ class ObjectParser:
         self._last_schema: pa.Schema | None = None
 
     def parse(
-        self, span: Span, offsets: I64, objects: Sequence[bytes], rejected: Sequence[Rejected] = ()
+        self,
+        span: Span,
+        offsets: I64,
+        objects: Sequence[bytes],
+        rejected: Sequence[RejectedRecord] = (),
     ) -> EventChunk:
         """Parse the objects at `offsets` into a chunk. `rejected` holds the span's other records."""
         count = len(offsets) + len(rejected)
@@ -73,14 +77,14 @@ class ObjectParser:
             objects, offsets = [objects[i] for i in kept], offsets[kept]
         try:
             found = list(map(self._members.decode, objects))
-        except _REFUSALS:
+        except _REJECTIONS:
             found, offsets, rejected = self._one_by_one(span.partition, offsets, objects, rejected)
         columns = self._members.columns(found)
         skipped = count - len(offsets) - len(rejected)
         return self._checked(EventChunk(span, offsets, columns, rejected, skipped))
 
     def parse_lines(
-        self, span: Span, offsets: I64, data: bytes, rejected: Sequence[Rejected]
+        self, span: Span, offsets: I64, data: bytes, rejected: Sequence[RejectedRecord]
     ) -> EventChunk:
         """Parse newline-terminated JSON objects, with a fast path if they match the previous schema."""
         schema = self._last_schema
@@ -100,14 +104,18 @@ class ObjectParser:
         return self._passes_deletes and _SIGN.search(data, 0, end) is not None
 
     def _checked(self, chunk: EventChunk) -> EventChunk:
-        return reject_rows(chunk, misfits(chunk.columns, self._types)) if self._types else chunk
+        return (
+            reject_rows(chunk, invalid_records(chunk.columns, self._types))
+            if self._types
+            else chunk
+        )
 
     def of_objects(
         self,
         span: Span,
         offsets: I64,
         objects: Sequence[dict[str, Any]],
-        rejected: Sequence[Rejected],
+        rejected: Sequence[RejectedRecord],
     ) -> EventChunk:
         """Build a chunk from decoded objects. The span's remaining positions count as skipped."""
         if self._passes_deletes:
@@ -119,8 +127,12 @@ class ObjectParser:
         return EventChunk(span, offsets, columns, rejected, skipped)
 
     def _one_by_one(
-        self, partition: str, offsets: I64, objects: Sequence[bytes], rejected: Sequence[Rejected]
-    ) -> tuple[list[Any], I64, Sequence[Rejected]]:
+        self,
+        partition: str,
+        offsets: I64,
+        objects: Sequence[bytes],
+        rejected: Sequence[RejectedRecord],
+    ) -> tuple[list[Any], I64, Sequence[RejectedRecord]]:
         found, more = [], list(rejected)
         good = np.ones(len(objects), np.bool_)
         for i, record in enumerate(objects):
@@ -130,7 +142,7 @@ class ObjectParser:
             value = self._decoded(record)
             if isinstance(value, str):
                 good[i] = False
-                more.append(Rejected(partition, int(offsets[i]), value, printable(record)))
+                more.append(RejectedRecord(partition, int(offsets[i]), value, printable(record)))
             else:
                 found.append(value)
         return found, offsets[good], sorted(more, key=attrgetter("offset"))
@@ -138,7 +150,7 @@ class ObjectParser:
     def _decoded(self, record: bytes) -> Any:
         try:
             return self._members.decode(record)
-        except _REFUSALS:
+        except _REJECTIONS:
             value = self._parsed(record)
             return value if isinstance(value, str) else self._members.taken_from(value)
 
@@ -209,7 +221,7 @@ def object_in(text: bytes) -> dict[str, Any] | str:
     """Return the object in a JSON text, or the reason why it is invalid as a string."""
     try:
         return msgspec.json.decode(text, type=dict)
-    except _REFUSALS:
+    except _REJECTIONS:
         return parsed_object(text)
 
 
@@ -234,7 +246,7 @@ def parsed_object(line: bytes) -> dict[str, Any] | str:
 def _parsed_msgpack(record: bytes) -> dict[str, Any] | str:
     try:
         value = msgspec.msgpack.decode(record)
-    except _REFUSALS:
+    except _REJECTIONS:
         return "not msgpack"
     return value if isinstance(value, dict) else "not a msgpack map"
 

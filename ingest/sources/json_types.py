@@ -25,7 +25,7 @@ _SPELLINGS = {
 }
 
 
-def misfits(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
+def invalid_records(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> dict[int, str]:
     """Return the rejection reason of each row that has a value of the wrong type."""
     reasons: dict[int, str] = {}
     for name, kind in types.items():

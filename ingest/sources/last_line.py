@@ -23,14 +23,14 @@ class LastLines:
 
     def __init__(self, *, are_final: bool = False) -> None:
         self._are_final = are_final
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
     def count(self, file: DataFile, text: RecordText, chunk: EventChunk) -> bool:
         """Return whether to keep the chunk that was parsed from `text`."""
         if text.ended or not chunk.rejected or self._are_final:
             return True
-        if file.partition not in self._told:
-            self._told.add(file.partition)
+        if file.partition not in self._reported:
+            self._reported.add(file.partition)
             logger.warning(
                 "%s ends with an incomplete record, which will be read once its line is complete: %s",
                 file,

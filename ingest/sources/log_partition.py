@@ -99,7 +99,7 @@ class LogPartition:
             if rows:
                 yield self._chunk(concatenated(held))
             if failure is not None:
-                yield from self._pass_over(failure)
+                yield from self._skip(failure)
 
     def close(self) -> None:
         self._cursor.close()
@@ -123,7 +123,7 @@ class LogPartition:
         del written[: int(np.searchsorted(ends, self._next, "right"))]
         return found
 
-    def _pass_over(self, error: Exception) -> Iterator[EventChunk]:
+    def _skip(self, error: Exception) -> Iterator[EventChunk]:
         lost = 0
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):

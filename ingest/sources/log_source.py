@@ -41,11 +41,11 @@ class WriterWatch:
     def __init__(self, log: LogReader) -> None:
         """Raises OSError."""
         self._log = log
-        self._first = self._heard = log.signs_of_life()
+        self._first = self._heard = log.writer_heartbeat()
 
     def is_silent(self) -> bool:
         """Return whether clients may hold records that a stalled or absent writer has yet to append."""
-        found = self._log.signs_of_life()
+        found = self._log.writer_heartbeat()
         if not found[1] or found != self._heard:
             self._heard = found
             return False

@@ -50,7 +50,7 @@ def open_movielens(path: str, *, order_by: str | None = "timestamp") -> Source:
     else:
         ratings = _double_colon(_RATINGS)
         users = _read_beside(file, "users.dat", _double_colon(_USERS, "latin-1"))
-        attributes = [Attributes("user_id", users)] if users is not None else []
+        attributes = [LookupTable("user_id", users)] if users is not None else []
         attributes += _movies(file, "latin-1")
     return _ratings(file, ratings, attributes, order_by)
 
@@ -66,7 +66,7 @@ def open_movietweetings(path: str, *, order_by: str | None = "timestamp") -> Sou
 
 
 def _ratings(
-    file: DataFile, ratings: DelimitedFormat, attributes: list[Attributes], order_by: str | None
+    file: DataFile, ratings: DelimitedFormat, attributes: list[LookupTable], order_by: str | None
 ) -> Source:
     reader: Reader = DelimitedReader(ratings)
     if order_by is not None:
@@ -74,7 +74,7 @@ def _ratings(
     return FileSource([file], JoinedReader(reader, attributes) if attributes else reader)
 
 
-def _movies(ratings: DataFile, encoding: str) -> list[Attributes]:
+def _movies(ratings: DataFile, encoding: str) -> list[LookupTable]:
     """Read movies.dat, whose lines are "id::Title (year)::Genre|Genre"."""
     stored = _read_beside(ratings, "movies.dat", _double_colon(_MOVIES, encoding))
     if stored is None:
@@ -84,15 +84,15 @@ def _movies(ratings: DataFile, encoding: str) -> list[Attributes]:
     return [_movie_attributes(stored, [t for t, _ in titles], [y for _, y in titles], genres)]
 
 
-def _atomic_attributes(ratings: DataFile) -> list[Attributes]:
+def _atomic_attributes(ratings: DataFile) -> list[LookupTable]:
     """Read NAME.user and NAME.item next to NAME.inter, with typed headers and space-separated genres."""
     name = PurePosixPath(ratings.path).name.partition(".inter")[0]
     atomic = DelimitedFormat("\t", quote=None, typed_header=True)
-    attributes: list[Attributes] = []
+    attributes: list[LookupTable] = []
     user_columns = ("user_id", "gender", "age", "occupation", "zip_code")
     users = _read_beside(ratings, f"{name}.user", atomic, select=user_columns)
     if users is not None:
-        attributes.append(Attributes("user_id", users.rename_columns(list(_USERS))))
+        attributes.append(LookupTable("user_id", users.rename_columns(list(_USERS))))
     movie_columns = ("movie_id", "movie_title", "release_year", "class")
     movies = _read_beside(ratings, f"{name}.item", atomic, select=movie_columns)
     if movies is not None:
@@ -105,14 +105,14 @@ def _atomic_attributes(ratings: DataFile) -> list[Attributes]:
 
 def _movie_attributes(
     stored: pa.RecordBatch, titles: list[str], years: list[str | None], genres: list[list[str]]
-) -> Attributes:
+) -> LookupTable:
     columns = {
         "movie_id": stored["movie_id"],
         "title": pa.array(titles, pa.string()),
         "year": pa.array(years, pa.string()),
         "genres": pa.array(genres, pa.list_(pa.string())),
     }
-    return Attributes("movie_id", pa.RecordBatch.from_pydict(columns))
+    return LookupTable("movie_id", pa.RecordBatch.from_pydict(columns))
 
 
 def _read_beside(
@@ -145,7 +145,7 @@ def _title_and_year(text: str) -> tuple[str, str | None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Attributes:
+class LookupTable:
     """A small in-memory lookup table, keyed by the column `key`."""
 
     key: str
@@ -158,7 +158,7 @@ class JoinedReader:
     A record whose key is not in a table gets nulls. For a duplicate key, the first row is used.
     """
 
-    def __init__(self, reader: Reader, attributes: Sequence[Attributes]) -> None:
+    def __init__(self, reader: Reader, attributes: Sequence[LookupTable]) -> None:
         self._reader = reader
         self._attributes = attributes
 

@@ -13,8 +13,8 @@ from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.parts import PartReader
 from trilith.ingest.stream.event_times import readable_times
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Rejected, reject_rows
-from trilith.model.features.rows import Rows
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, reject_rows
+from trilith.model.features.rows import InputRows
 from trilith.model.times import ISO, times_of
 from trilith.model.values import shown
 from trilith.ps.stream import Span
@@ -115,7 +115,7 @@ class OrderedReader:
 
     def _sorted(
         self, file: DataFile, chunks: list[EventChunk]
-    ) -> tuple[pa.RecordBatch, list[Rejected]]:
+    ) -> tuple[pa.RecordBatch, list[RejectedRecord]]:
         whole = EventChunk(
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
@@ -147,7 +147,7 @@ class OrderedReader:
             keys, usable = _comparable(columns[self._by])
             nothing = f"{self._by} has no value to order by"
             return keys, dict.fromkeys(np.flatnonzero(~usable).tolist(), nothing)
-        rows = Rows(columns, np.empty(0, np.int64))
+        rows = InputRows(columns, np.empty(0, np.int64))
         times = self._event_time.extract(rows)
         return arrow_array(times), {row: why.reason for row, why in rows.rejections.items()}
 

@@ -25,7 +25,7 @@ _NAME = re.compile(r"(?P<file>.*)~(?P<first>[0-9]+)-(?P<end>[0-9]*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class FilePart:
     """The records [first, end) of a file. If `end` is None, records appended later are included.
 
     file: The partition name of the whole file.
@@ -70,10 +70,10 @@ class SortsFiles(Reader, Protocol):
 
 
 @runtime_checkable
-class GoesOn(Protocol):
+class ResumableSource(Protocol):
     """A source whose partitions depend on how far training has progressed."""
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Restore the training progress from a store. Call this before partitions().
 
         learned: By partition, the position that every pass has reached.
@@ -82,26 +82,28 @@ class GoesOn(Protocol):
         ...
 
 
-def go_on(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-    if isinstance(source, GoesOn):
-        source.go_on(learned, event_ts_us)
+def resume(source: Source, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    if isinstance(source, ResumableSource):
+        source.resume(learned, event_ts_us)
 
 
-def parts_in_order(file: str, known: Iterable[Part], learned: Mapping[str, int]) -> Sequence[Part]:
+def parts_in_order(
+    file: str, known: Iterable[FilePart], learned: Mapping[str, int]
+) -> Sequence[FilePart]:
     """Return the partitions of a file that is read in its own order. See parts_sorted()."""
     closed, last = _closed(known)
     if last is None:
-        last = Part(file, max((part.end or 0 for part in closed), default=0))
+        last = FilePart(file, max((part.end or 0 for part in closed), default=0))
     return [*_left(closed, learned), last]
 
 
 def parts_sorted(
     file: str,
-    known: Iterable[Part],
+    known: Iterable[FilePart],
     learned: Mapping[str, int],
     count: Callable[[], int],
-    was_learned_in_place: Callable[[Part, int], bool],
-) -> Sequence[Part]:
+    was_learned_in_place: Callable[[FilePart, int], bool],
+) -> Sequence[FilePart]:
     """Return the partitions of a sorted file: the unfinished known parts, and a part for new records.
 
     `known` holds the parts in use, and `learned` their positions, where known. An open-ended part was read in
@@ -116,11 +118,11 @@ def parts_sorted(
         end = last.first + done
     there = count()
     if there > end or not closed or last is not None:
-        return [*_left(closed, learned), Part(file, end, max(there, end))]
+        return [*_left(closed, learned), FilePart(file, end, max(there, end))]
     return _left(closed, learned) or closed[-1:]
 
 
-def _closed(known: Iterable[Part]) -> tuple[list[Part], Part | None]:
+def _closed(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
     """Return the closed parts, and the open-ended part unless a closed part has superseded it."""
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
@@ -130,7 +132,7 @@ def _closed(known: Iterable[Part]) -> tuple[list[Part], Part | None]:
     return closed, last
 
 
-def _left(closed: Iterable[Part], learned: Mapping[str, int]) -> list[Part]:
+def _left(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePart]:
     return [part for part in closed if learned.get(part.name, 0) < (part.end or 0) - part.first]
 
 
@@ -144,15 +146,15 @@ class PartReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        if Part.named(file.partition).is_whole:
+        if FilePart.named(file.partition).is_whole:
             return self._reader.head(file)
         return next(self.read(file, 0), None)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        part = Part.named(file.partition)
+        part = FilePart.named(file.partition)
         return self._reader.read(file, begin) if part.is_whole else self._read(file, part, begin)
 
-    def _read(self, file: DataFile, part: Part, begin: int) -> Iterator[EventChunk]:
+    def _read(self, file: DataFile, part: FilePart, begin: int) -> Iterator[EventChunk]:
         size = None if part.end is None else part.end - part.first
         if size is not None and begin >= size:
             if begin > size:

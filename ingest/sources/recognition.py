@@ -29,7 +29,7 @@ _MOST_COMPARED = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class FileHead:
     """A summary of a file's head. `known` lists the partitions that it may be, best match first.
 
     cut: The partitions with this file name of which it may be a truncation.
@@ -60,7 +60,7 @@ class KnownPartitions:
     def of_file(self, name: str) -> list[str]:
         return [partition for partition, _ in self._by_file.get(name, ())]
 
-    def look(self, file: DataFile, head: bytes) -> Look:
+    def look(self, file: DataFile, head: bytes) -> FileHead:
         """Compare a file's head with all known partitions."""
         beginnings = Fingerprint.of_beginnings(head, self._lengths)
         fitting = [
@@ -74,7 +74,7 @@ class KnownPartitions:
         same_name = self.of_file(file.partition)
         fitting = [one for one in fitting if not _differ(parse_name(one)[0], file.path)]
         fitting.sort(key=lambda partition: partition not in same_name)
-        return Look(
+        return FileHead(
             KnownFile(file.partition, file.path, file.filesystem, Fingerprint.of(head)),
             head[:_START_BYTES],
             fitting,
@@ -83,7 +83,7 @@ class KnownPartitions:
 
 
 def name_partitions(
-    looks: Sequence[Look], known: KnownPartitions
+    looks: Sequence[FileHead], known: KnownPartitions
 ) -> tuple[Mapping[str, KnownFile], list[str]]:
     """Return the files by partition name, and notes for the user.
 
@@ -114,22 +114,22 @@ def name_partitions(
     return named, notes
 
 
-def _has_kept_its_name(look: Look, known: KnownPartitions) -> Iterable[str]:
+def _has_kept_its_name(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     own = known.of_file(look.file.partition)
     return (partition for partition in look.known if partition in own)
 
 
-def _has_moved(look: Look, known: KnownPartitions) -> Iterable[str]:
+def _has_moved(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
     return look.known
 
 
-def _was_cut(look: Look, known: KnownPartitions) -> Iterable[str]:
+def _was_cut(look: FileHead, known: KnownPartitions) -> Iterable[str]:
     del known
     return look.cut
 
 
-def _without_copies(looks: Sequence[Look], notes: list[str]) -> Iterator[Look]:
+def _without_copies(looks: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
     order = sorted(
         range(len(looks)), key=lambda i: (looks[i].start, looks[i].file.fingerprint.length, -i)

@@ -12,7 +12,7 @@ from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.content import BLOCK_BYTES, BrokenStreamError, TextContent, unreadable
 from trilith.ingest.sources.object_lines import ObjectLines
 from trilith.ingest.sources.quoting import record_ends
-from trilith.ingest.stream.events import Rejected
+from trilith.ingest.stream.events import RejectedRecord
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
@@ -44,7 +44,7 @@ class RecordText:
     end: int
     data: bytes
     offsets: I64
-    rejected: list[Rejected] = field(default_factory=list)
+    rejected: list[RejectedRecord] = field(default_factory=list)
     ended: bool = True
 
     @property
@@ -77,7 +77,7 @@ class Framing:
 class _Cut:
     """Complete records found in `data`, where record i is data[starts[i]:ends[i]].
 
-    refused: If set, the reason why a single record is rejected. `data` is then that record's start.
+    rejected: If set, the reason why a single record is rejected. `data` is then that record's start.
     ended: False for a single unterminated record at the end of the file.
     ends_at: At the current end of a followed file, the byte position of the next record, if known.
     """
@@ -85,7 +85,7 @@ class _Cut:
     data: bytes
     starts: I64
     ends: I64
-    refused: str | None = None
+    rejected: str | None = None
     ended: bool = True
     is_quiet: bool = False
     ends_at: int | None = None
@@ -146,9 +146,9 @@ class Records:
             for cut in self._cuts:
                 if cut.is_quiet:
                     break
-                if cut.refused is not None:
+                if cut.rejected is not None:
                     raise SourceError(
-                        self._file.partition, 0, f"the header of {self._file} is {cut.refused}"
+                        self._file.partition, 0, f"the header of {self._file} is {cut.rejected}"
                     )
                 if len(cut.starts):
                     self._first = cut
@@ -237,7 +237,7 @@ class Records:
                 end = block.find(b"\n")
                 if end < 0:
                     continue
-                yield _refusal(head, framing.too_long)
+                yield _rejection(head, framing.too_long)
                 head = None
                 block = block[end + 1 :]
             rest = yield from _cut_block(rest + block, framing, framing.max_record_bytes)
@@ -249,7 +249,7 @@ class Records:
         if self._unfinished:
             return
         if head is not None:
-            yield _refusal(head, framing.too_long)
+            yield _rejection(head, framing.too_long)
         elif rest.endswith(b"\n"):
             yield from _cut_block(rest, framing, 0)
         else:
@@ -274,15 +274,15 @@ class _Pending:
         self.n_bytes = 0
         self._pieces: list[bytes] = []
         self._offsets: list[I64] = []
-        self._rejected: list[Rejected] = []
+        self._rejected: list[RejectedRecord] = []
 
     def add(self, cut: _Cut, at: int, until: int) -> None:
         """Add records [at, until) of cut."""
         offset = self._begin + self.count
         self.count += until - at
-        if cut.refused is not None:
+        if cut.rejected is not None:
             text = printable(cut.data)
-            self._rejected.append(Rejected(self._partition, offset, cut.refused, text))
+            self._rejected.append(RejectedRecord(self._partition, offset, cut.rejected, text))
             return
         starts, ends = cut.starts[at:until], cut.ends[at:until]
         if np.array_equal(starts[1:], ends[:-1] + 1):
@@ -313,7 +313,7 @@ def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, Non
         if len(data) <= limit or line_end < 0:
             return data
         # An unclosed quote has swallowed whole lines: reject its line, keep the others.
-        yield _refusal(data[:line_end], "quote that is never closed")
+        yield _rejection(data[:line_end], "quote that is never closed")
         data = data[line_end + 1 :]
 
 
@@ -340,11 +340,11 @@ def _separate_long(data: bytes, starts: I64, ends: I64, framing: Framing) -> Ite
     for i in np.flatnonzero(long) if long.any() else ():
         if i > done:
             yield _Cut(data, starts[done:i], ends[done:i])
-        yield _refusal(data[starts[i] : ends[i]], framing.too_long)
+        yield _rejection(data[starts[i] : ends[i]], framing.too_long)
         done = int(i) + 1
     if done < len(starts):
         yield _Cut(data, starts[done:], ends[done:])
 
 
-def _refusal(record: bytes, why: str) -> _Cut:
+def _rejection(record: bytes, why: str) -> _Cut:
     return _Cut(record[:REJECTED_TEXT_BYTES], np.zeros(1, np.int64), np.ones(1, np.int64), why)

@@ -14,18 +14,18 @@ import numpy as np
 
 from trilith.ingest.arrow import where
 from trilith.ingest.errors import CutShortError, SourceError
-from trilith.ingest.sources.parts import go_on
+from trilith.ingest.sources.parts import resume
 from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
-    KnownByContent,
+    ContentAddressedSource,
     live,
     preview,
     recognise,
     retained,
     why_unread,
 )
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.ps.stream import stage_of, staged_name
 
 if TYPE_CHECKING:
@@ -125,17 +125,17 @@ class StagedSource:
                 by_stage[stage].append(own)
         self._has_gone_over |= bool(by_stage["live"])
         return [
-            note
+            record
             for stage, names in by_stage.items()
             if names
-            for note in recognise(self._sources[stage], names)
+            for record in recognise(self._sources[stage], names)
         ]
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         named = [(stage_of(name), at) for name, at in learned.items()]
         for stage, source in self._sources.items():
             own = {one[2]: at for one, at in named if one is not None and one[0] == stage}
-            go_on(source, own, event_ts_us)
+            resume(source, own, event_ts_us)
 
     def records(self, partition: str) -> int:
         return self.of([partition]).records(partition)
@@ -196,7 +196,7 @@ class StageSource:
     def records(self, partition: str) -> int:
         """Return a partition's record count, including skipped ones. Raises SourceError if it is corrupt."""
         own = _own(partition)
-        if isinstance(self._source, KnownByContent):
+        if isinstance(self._source, ContentAddressedSource):
             return self._source.records(own)
         try:
             next(iter(self._source.read(own, _BEYOND)), None)
@@ -223,7 +223,7 @@ class StageSource:
     def _within(self, chunk: EventChunk) -> EventChunk:
         if not len(chunk.offsets):
             return chunk
-        rows = Rows(chunk.columns, np.empty(0, np.int64))
+        rows = InputRows(chunk.columns, np.empty(0, np.int64))
         times = self._event_time.extract(rows)
         kept = np.ones(len(times), np.bool_)
         if self._begin_us is not None:

@@ -13,7 +13,7 @@ from trilith.base.section import Count, Duration, RatePerS, bounded, key, sectio
 from trilith.ingest.arrow import arrow_array, list_array, where
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.kernels.clicks import ID_STRIDE, MAX_LISTED, make_clicks, make_wide_clicks
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Rejected
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -327,10 +327,10 @@ def _event_chunk(
     columns["true_probability"] = arrow_array(truth)
     batch = pa.RecordBatch.from_pydict(columns)
     offsets = np.arange(begin, begin + len(clicks))
-    rejected: list[Rejected] = []
+    rejected: list[RejectedRecord] = []
     if malformed.any():
         rejected = [
-            Rejected(partition, int(offset), "malformed on purpose", "")
+            RejectedRecord(partition, int(offset), "malformed on purpose", "")
             for offset in offsets[malformed]
         ]
         batch = where(batch, ~malformed)

@@ -2,7 +2,7 @@
 
 A single time in the future would expire rows and empty every window. Each time is therefore compared with its
 neighbors in the partition, which gives the same result when the stream is reread. ingest.stream.clock_errors
-finds short runs that are slightly ahead, and absurd_times() finds long bursts that are far ahead. The record
+finds short runs that are slightly ahead, and implausible_times() finds long bursts that are far ahead. The record
 itself is kept, because a test can be wrong, for example in a log that is sorted by user.
 """
 
@@ -26,7 +26,7 @@ from trilith.ingest.stream.clock_errors import (
 from trilith.ingest.stream.events import NO_TIME, only_counted, reject_rows
 from trilith.ingest.stream.time_units import wrong_units
 from trilith.model.event_time import OffsetClock
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.values import shown
 from trilith.ps.stream import Span
 
@@ -103,7 +103,7 @@ class TimedChunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class TimeContext:
     """Evidence about event times from outside their partition.
 
     now_us, first_times: Return the wall clock, and the first event times of the whole source.
@@ -118,7 +118,7 @@ def timed(
     begin: int,
     spec: EventTimeSpec | OffsetClock,
     max_jump_us: int | None,
-    context: Context | None = None,
+    context: TimeContext | None = None,
 ) -> Iterator[TimedChunk]:
     """Yield a partition's chunks from record `begin` with event times, rejecting unreadable times.
 
@@ -137,7 +137,7 @@ def timed(
     reach = 0 if max_jump_us is None else _REACH
     end = max(0, begin - reach)
     behind, largest = np.empty((3, 0), np.int64), BEFORE_ALL
-    context = context or Context()
+    context = context or TimeContext()
     first_times = None if max_jump_us is None else context.first_times
     chunks = (_read(chunk, spec, first_times) for chunk in read(end))
 
@@ -176,21 +176,21 @@ def timed(
         next(read(begin), None)  # lets the source raise its own error for ending early
 
 
-def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Context) -> I64:
+def _judged(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
     """Return the checked times of `count` records from index `first`, encoded as in TimedChunk."""
     own = slice(first, first + count)
-    offsets, times, is_tally = around
+    offsets, times, is_counter = around
     corrected = np.empty_like(times)
-    for rows in _kinds(is_tally):
+    for rows in _kinds(is_counter):
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
-    absurd = absurd_times(around[:2], first, count, max_jump_us)
+    absurd = implausible_times(around[:2], first, count, max_jump_us)
     believed = np.where(absurd, NO_TIME, times[own])
     return np.where(corrected[own] == BELIEVED, believed, ~corrected[own])
 
 
-def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
+def _is_stray(around: I64, context: TimeContext, *, is_live: bool) -> bool:
     """Return whether a partition has too few records to justify its future times.
 
     Such times are trusted only if the whole source starts in the future, as a simulation may. A live stream
@@ -204,7 +204,7 @@ def _is_stray(around: I64, context: Context, *, is_live: bool) -> bool:
     return bool(is_alone or (context.first_times() <= latest_us).any())
 
 
-def absurd_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
+def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> Bool:
     """Return a mask of the event times that are too far ahead of most of their neighbors.
 
     around: The offsets and times of consecutive records, int64[2, n], of which `count` from index `first` are
@@ -252,16 +252,16 @@ def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these non-empty parts form a run of agreeing times that spans _REACH records."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
-    _, times, is_tally = np.concatenate(parts, axis=1)
+    _, times, is_counter = np.concatenate(parts, axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
-        has_jump(times[rows], jump_us) for rows in _kinds(is_tally)
+        has_jump(times[rows], jump_us) for rows in _kinds(is_counter)
     )
 
 
-def _kinds(is_tally: I64) -> Sequence[Bool | slice]:
+def _kinds(is_counter: I64) -> Sequence[Bool | slice]:
     """Split count-only rows from examples. A joiner writes them at different delays."""
-    return (is_tally == 0, is_tally == 1) if is_tally.any() else (slice(None),)
+    return (is_counter == 0, is_counter == 1) if is_counter.any() else (slice(None),)
 
 
 def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
@@ -297,7 +297,7 @@ def _read(
     """Return the rows with a readable time. Time units are checked only if `first_times` is given."""
     if chunk.is_quiet:
         return chunk, np.empty((3, 0), np.int64)
-    rows = Rows(chunk.columns, np.empty(0, np.int64))
+    rows = InputRows(chunk.columns, np.empty(0, np.int64))
     times = spec.extract(rows)
     reasons = {row: found.reason for row, found in rows.rejections.items()}
     if first_times is not None:
@@ -305,8 +305,8 @@ def _read(
     if reasons:
         values = {row: shown(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
-    is_tally = only_counted(chunk.columns)
-    kinds = np.zeros_like(times) if is_tally is None else is_tally
+    is_counter = only_counted(chunk.columns)
+    kinds = np.zeros_like(times) if is_counter is None else is_counter
     return chunk, np.stack([chunk.offsets, times, kinds])
 
 

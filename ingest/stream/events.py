@@ -32,7 +32,7 @@ _MAX_RECORD_CHARS = 1_000
 
 # The column that says how a record updates statistics, which are known before its example is due. NOT marks a
 # training example that is not counted. SHOWN and ACTED mark count-only records.
-TALLY = "tally"
+COUNTER = "tally"
 NOT, SHOWN, ACTED = "not", "shown", "acted"
 # The maximum length of a chunk that skips offsets without records.
 _LOST_AT_ONCE = 65_536
@@ -50,7 +50,7 @@ def replaced(event_ts_us: I64) -> I64:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejected:
+class RejectedRecord:
     """A record that cannot be used for training, with its position, the reason and its text.
 
     `reason` is one of a few fixed strings, so that reasons can be counted. `value` is the offending value.
@@ -78,7 +78,7 @@ class EventChunk:
     span: Span
     offsets: I64
     columns: pa.RecordBatch
-    rejected: Sequence[Rejected] = ()
+    rejected: Sequence[RejectedRecord] = ()
     skipped: int = 0
     is_silent: bool = False
     written_us: I64 | None = None
@@ -178,7 +178,7 @@ def why_unread(source: Source) -> str | None:
     return source.why_unread() if isinstance(source, Interruptible) else None
 
 
-class Unread:
+class ReadFailures:
     """A thread-safe callable that reports why parts of a source cannot be read in this process.
 
     A failed partition stays unread until begin() is called.
@@ -192,7 +192,7 @@ class Unread:
         """Clear the recorded failures, because all partitions are about to be retried."""
         self._broken = {}
 
-    def note(self, error: SourceError) -> None:
+    def record(self, error: SourceError) -> None:
         """Record that one partition has failed while the others continue."""
         self._broken = {**self._broken, error.partition: str(error)}
 
@@ -202,7 +202,7 @@ class Unread:
 
 
 @runtime_checkable
-class Previewed(Protocol):
+class PreviewableSource(Protocol):
     """A source that can return the first records of a partition cheaply."""
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
@@ -215,13 +215,13 @@ class Previewed(Protocol):
 
 def preview(source: Source, partition: str) -> Iterator[EventChunk]:
     """Yield the first records of a partition, cheaply if the source supports it."""
-    if isinstance(source, Previewed):
+    if isinstance(source, PreviewableSource):
         return source.preview(partition)
     return source.read(partition, 0)
 
 
 @runtime_checkable
-class KnownByContent(Protocol):
+class ContentAddressedSource(Protocol):
     """A source that identifies its partitions by their content instead of their names."""
 
     def recognise(self, known: Collection[str]) -> list[str]:
@@ -237,7 +237,7 @@ class KnownByContent(Protocol):
 
 
 @runtime_checkable
-class Retained(Protocol):
+class RetainingSource(Protocol):
     """A source that deletes old records, except those that a consumer still needs."""
 
     def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
@@ -248,14 +248,14 @@ class Retained(Protocol):
         ...
 
 
-def retained(source: Source) -> Retained | None:
+def retained(source: Source) -> RetainingSource | None:
     """Return the source if it deletes old records, or else None."""
-    return source if isinstance(source, Retained) else None
+    return source if isinstance(source, RetainingSource) else None
 
 
 def recognise(source: Source, known: Collection[str]) -> list[str]:
     """Make a source use the known partition names, if it identifies partitions by content."""
-    return source.recognise(known) if isinstance(source, KnownByContent) else []
+    return source.recognise(known) if isinstance(source, ContentAddressedSource) else []
 
 
 def reject_rows(
@@ -270,7 +270,7 @@ def reject_rows(
         return chunk
     rows = sorted(reasons)
     rejected = [
-        Rejected(
+        RejectedRecord(
             chunk.span.partition,
             int(chunk.offsets[row]),
             reasons[row],
@@ -299,7 +299,7 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
 
 def only_counted(columns: pa.RecordBatch) -> Bool | None:
     """Mark the rows that only update statistics and are not trained on. Return None if the stream has no such marks."""
-    at = columns.schema.get_field_index(TALLY)
+    at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
     return counted_as(columns, SHOWN) | counted_as(columns, ACTED)
@@ -307,6 +307,6 @@ def only_counted(columns: pa.RecordBatch) -> Bool | None:
 
 def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
     """Mark the rows whose counting mode is `how`."""
-    equal: Any = pc.equal(columns.column(TALLY), pa.scalar(how))
+    equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

@@ -15,7 +15,7 @@ from trilith.model.arrow import take
 from trilith.model.errors import FeatureError
 from trilith.model.features import History, ValueFeature
 from trilith.model.features.entries import is_missing
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.missing import PLACEHOLDERS, USUAL
 from trilith.model.values import SHOWN_CHARS, texts
 from trilith.ps.state.names import MOST_NAME_BYTES
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from trilith.base.arrays import I64
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
     from trilith.model.arrow import Column
     from trilith.model.features import FeatureSpec
 
@@ -52,10 +52,10 @@ _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
 _HOW = "a `computed` column can normalize them"
 
 
-def check(glance: Glance) -> Iterator[str]:
+def check(poll: DataPreview) -> Iterator[str]:
     """Check the IDs of the first records."""
-    sample, explode = IdSample(glance.examples.features), glance.examples.explode
-    for records in [*glance.first_chunks()] or [head.columns for head in glance.heads]:
+    sample, explode = IdSample(poll.examples.features), poll.examples.explode
+    for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         first = records.slice(0, _MOST_RECORDS)
         with suppress(FeatureError):  # Training reports a missing column.
             sample.add(first if explode is None else explode.explode(first).columns)
@@ -71,7 +71,7 @@ class IdSample:
         self._values: dict[str, list[Column]] = {}
 
     def add(self, examples: pa.RecordBatch) -> None:
-        rows = Rows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
+        rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
         for column, one in self._features.items():
             if column in rows:
                 fids, values = one.identified(rows)

@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
     from trilith.model.assemble import ExampleSpec
 
 
-def check(glance: Glance) -> Iterator[str]:
+def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
-    spec, told = glance.examples, _label_columns(glance.examples)
+    spec, reported = poll.examples, _label_columns(poll.examples)
     computed = {one.name: tuple(one.of) for one in spec.features.computed}
     for feature in spec.features.features:
         for column in feature.columns:
             for raw in computed.get(column, (column,)):
-                label = next((name for name in told if _holds(raw, name)), None)
+                label = next((name for name in reported if _holds(raw, name)), None)
                 if label is not None:
                     by_way = f"{column}, computed from {raw}" if column in computed else raw
                     yield (
-                        f"feature {feature.name} reads {by_way}, {told[label]}, which is unknown at "
+                        f"feature {feature.name} reads {by_way}, {reported[label]}, which is unknown at "
                         "request time: leave it out"
                     )
 

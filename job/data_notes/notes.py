@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ingest.sources.log_files import note_of
+from trilith.ingest.sources.unrelated_files import note_of
 from trilith.job.data_notes import ids, labels, order, repeats, slates, texts, times
-from trilith.job.data_notes.glance import Glance, first_records
+from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.join import JoinSection
 from trilith.job.resolve_streams import missing_join
 
@@ -14,19 +14,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.ingest.stream.events import Source
-    from trilith.job.job_file import Job
+    from trilith.job.job_file import LoadedJob
     from trilith.model.assemble import ExampleSpec
 
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 
 
-def _renamed_columns(glance: Glance) -> Iterable[str]:
-    return dict.fromkeys(filter(None, map(note_of, glance.heads)))
+def _renamed_columns(poll: DataPreview) -> Iterable[str]:
+    return dict.fromkeys(filter(None, map(note_of, poll.heads)))
 
 
-def _short_pauses(glance: Glance) -> Iterator[str]:
+def _short_pauses(poll: DataPreview) -> Iterator[str]:
     """Warn if the join settings tolerate only short pauses of the event producers."""
-    join = glance.job.settings.join
+    join = poll.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
         yield (
             f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
@@ -35,13 +35,13 @@ def _short_pauses(glance: Glance) -> Iterator[str]:
         )
 
 
-def _missing_join(glance: Glance) -> Iterator[str]:
-    if (reason := missing_join(glance.job)) is not None:
+def _missing_join(poll: DataPreview) -> Iterator[str]:
+    if (reason := missing_join(poll.job)) is not None:
         yield f"feedback is rejected unless another job joins it: {reason}"
 
 
 # Each check yields warnings that name the setting to fix.
-_CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
+_CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _renamed_columns,  # first, so that the reader does not log the same warning again
     order.check,
     times.check,
@@ -56,7 +56,7 @@ _CHECKS: Sequence[Callable[[Glance], Iterable[str]]] = (
 )
 
 
-def data_notes(job: Job, examples: ExampleSpec, source: Source) -> list[str]:
+def data_notes(job: LoadedJob, examples: ExampleSpec, source: Source) -> list[str]:
     """Return one-line warnings about the first records."""
-    glance = Glance(job, examples, list(first_records(source)), source)
-    return [note for check in _CHECKS for note in check(glance)]
+    preview = DataPreview(job, examples, list(first_records(source)), source)
+    return [record for check in _CHECKS for record in check(preview)]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.ingest.stream.events import EventChunk
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
 
 _US = 1_000_000
 # Fewer timestamps are inconclusive.
@@ -28,17 +28,17 @@ _LEAST_TIMES = 8
 _LATE_SHARE = 0.2
 
 
-def check(glance: Glance) -> Iterator[str]:
+def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if a file is in reverse time order, or is sorted by something else."""
-    event_time, section = glance.examples.event_time, glance.job.settings.source
+    event_time, section = poll.examples.event_time, poll.job.settings.source
     if not isinstance(section, FilesSource) or not isinstance(event_time, EventTimeSpec):
         return  # only files with timestamps can be sorted
-    if section.order_by is not None or section.follow or glance.source is None:
+    if section.order_by is not None or section.follow or poll.source is None:
         return
-    for head in glance.heads:
+    for head in poll.heads:
         partition = head.span.partition
-        read = partial(glance.source.read, partition)
-        times = _first_times(read, event_time, glance.job.settings.train.max_jump_s)
+        read = partial(poll.source.read, partition)
+        times = _first_times(read, event_time, poll.job.settings.train.max_jump_s)
         how = _disorder(times, section.lateness)
         if how is not None:
             yield (

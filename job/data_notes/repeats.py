@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.stream.events import EventChunk
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
 
 # Common names of event ID columns, in lowercase and without punctuation.
 _NAMES = frozenset({"messageid", "eventid", "eventuuid", "insertid", "deliveryid", "recordid"})
@@ -30,18 +30,18 @@ _GENERAL = frozenset({"id", "uuid"})
 _NO_SLOT = np.uint64(0)
 
 
-def check(glance: Glance) -> Iterator[str]:
+def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if records repeat an earlier event ID and all other columns that the job reads."""
-    source = glance.job.settings.source
+    source = poll.job.settings.source
     if not isinstance(source, FilesSource) or unique_column(source) is not None:
         return
     # A table's transaction log already prevents duplicate files.
-    if not isinstance(glance.source, FileSource) or not glance.source.files:
+    if not isinstance(poll.source, FileSource) or not poll.source.files:
         return
-    is_timed = not isinstance(glance.examples.event_time, OffsetClock)
+    is_timed = not isinstance(poll.examples.event_time, OffsetClock)
     names = _NAMES | _GENERAL if is_timed else _NAMES
     try:
-        head, found = _head(glance, source, glance.source.files[0], names)
+        head, found = _head(poll, source, poll.source.files[0], names)
     except SourceError:
         return
     if head is None:
@@ -58,13 +58,13 @@ def check(glance: Glance) -> Iterator[str]:
 
 
 def _head(
-    glance: Glance, section: Any, file: DataFile, names: frozenset[str]
+    poll: DataPreview, section: Any, file: DataFile, names: frozenset[str]
 ) -> tuple[EventChunk | None, Sequence[str]]:
     known = reader_of(section, []).columns(file)
     found = [name for name in known if re.sub("[^a-z]", "", name.lower()) in names]
     if not found:
         return None, ()
-    wanted = [name for name in glance.examples.columns if name in known]
+    wanted = [name for name in poll.examples.columns if name in known]
     chunks = reader_of(section, list(dict.fromkeys([*wanted, *found]))).read(file, 0)
     try:
         return next(chunks, None), found

@@ -14,19 +14,19 @@ from trilith.ps.stream import title_of
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
 
 # Fewer distinct values may be those of a device or a country, which neighbors share by chance.
 _LEAST_IDS = 30
 
 
-def check_undeclared(glance: Glance) -> Iterator[str]:
+def check_undeclared(poll: DataPreview) -> Iterator[str]:
     """Report undeclared slates, if statistics or histories would leak labels between their records."""
-    examples, features = glance.examples, glance.examples.features
+    examples, features = poll.examples, poll.examples.features
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
         return
-    records, time = next(glance.first_chunks(), None), examples.event_time.column
+    records, time = next(poll.first_chunks(), None), examples.event_time.column
     if records is None:
         return
     times = slate_keys(records, [time], features.missing)
@@ -42,14 +42,13 @@ def check_undeclared(glance: Glance) -> Iterator[str]:
             return
 
 
-def check_shared_ids(glance: Glance) -> Iterator[str]:
+def check_shared_ids(poll: DataPreview) -> Iterator[str]:
     """Report slate IDs that several partitions share."""
-    column = glance.job.settings.train.metrics.impression_column
+    column = poll.job.settings.train.metrics.impression_column
     if column is None:
         return
     keys = {
-        head.span.partition: glance.examples.features.slate_keys(head.columns)
-        for head in glance.heads
+        head.span.partition: poll.examples.features.slate_keys(head.columns) for head in poll.heads
     }
     for one, other in combinations(keys, 2):
         if is_in_slate(np.intersect1d(keys[one], keys[other])).any():

@@ -12,7 +12,7 @@ from trilith.model.features import ValueFeature
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
 
 # Fewer strings are inconclusive.
 _LEAST_TEXTS = 8
@@ -23,20 +23,20 @@ _BLANKS_WITHIN = re.compile(r"\[\s*[^\s,'\"\[\]]+(?:\s+[^\s,'\"\[\]]+)*\s*\]")
 _WITHOUT_QUOTES = re.compile(r"\{[^{}:\"]*\}|\[[^\[\]'\"]*\]")
 
 
-def check_lists(glance: Glance) -> Iterator[str]:
+def check_lists(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each multi-valued feature whose separator does not match its strings."""
-    for feature in glance.examples.features.features:
+    for feature in poll.examples.features.features:
         if isinstance(feature, ValueFeature) and feature.has_many:
-            texts = _texts(glance, feature.column)
+            texts = _texts(poll, feature.column)
             advice = _advice(texts, feature.separator) if len(texts) >= _LEAST_TEXTS else None
             if advice is not None:
                 yield f"feature {feature.name} reads strings such as {texts[0]!r} {advice}"
 
 
-def _texts(glance: Glance, column: str) -> list[str]:
+def _texts(poll: DataPreview, column: str) -> list[str]:
     found: set[str] = set()
     count = 0
-    for head in glance.heads:
+    for head in poll.heads:
         if column in head.columns.schema.names and pt.is_string(head.columns[column].type):
             there = [text for text in head.columns[column].to_pylist() if text]
             found.update(there)

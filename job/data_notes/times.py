@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.ingest.arrow import where
 from trilith.model.event_time import EventTimeSpec
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.numbers import numbers_of
 from trilith.model.times import AUTO, EXCEL
 from trilith.model.values import shown
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64
-    from trilith.job.data_notes.glance import Glance
+    from trilith.job.data_notes.preview import DataPreview
 
 _YEAR_US = 31_556_952_000_000
 # Few logs predate the oldest MovieLens ratings, and none is from the future.
@@ -46,19 +46,19 @@ _DAYS = (
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p", ", %H:%M:%S")
 
 
-def check(glance: Glance) -> Iterator[str]:
+def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning if timestamps are implausible or cannot be parsed."""
-    spec = glance.examples.event_time
-    if glance.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
+    spec = poll.examples.event_time
+    if poll.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return
-    for head in glance.heads:
-        note = _note(spec, head.columns)
-        if note is not None:
-            yield note
+    for head in poll.heads:
+        record = _record(spec, head.columns)
+        if record is not None:
+            yield record
             return
 
 
-def _note(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
+def _record(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
     numbers = numbers_of(_rows(columns).scalars("event_time", spec.column))
     columns = where(columns, ~numbers.missing)
     if not columns.num_rows:
@@ -111,8 +111,8 @@ def _times(spec: EventTimeSpec, columns: pa.RecordBatch) -> I64:
     return np.delete(times, list(rows.rejections))
 
 
-def _rows(columns: pa.RecordBatch) -> Rows:
-    return Rows(columns, np.empty(0, np.int64))
+def _rows(columns: pa.RecordBatch) -> InputRows:
+    return InputRows(columns, np.empty(0, np.int64))
 
 
 def _digits(pattern: str) -> int:

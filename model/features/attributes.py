@@ -14,7 +14,7 @@ from trilith.model.features.cross import Cross
 from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
-    Entries,
+    SequenceEntries,
     identities,
     is_missing,
     latest_entries,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Keys, Pull
     from trilith.model.features.feature import Feature
     from trilith.model.features.numeric import Numeric
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec
 
 # These settings do not affect the stored value.
@@ -90,7 +90,7 @@ class Attributes(Enricher):
         for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
             given = ~np.isnan(values) if views is None else ~np.isnan(values) & views
             for bits in packed(values, dense[:, self.numbers.index(number.name)]):
-                entries = Entries(given, bits.view(np.int64))
+                entries = SequenceEntries(given, bits.view(np.int64))
                 latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
         for one, places in zip(self.features, keys.places, strict=False):
             if isinstance(one, FidFeature):
@@ -99,7 +99,9 @@ class Attributes(Enricher):
             else:
                 numbers = dense[:, self.numbers.index(one.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
-            entries = Entries(~lacks if views is None else ~lacks & views, bits.view(np.int64))
+            entries = SequenceEntries(
+                ~lacks if views is None else ~lacks & views, bits.view(np.int64)
+            )
             found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
             assert found.offsets is not None  # noqa: S101  # latest_entries() sets them
             has_one = np.diff(found.offsets) > 0
@@ -123,7 +125,7 @@ class Attributes(Enricher):
         examples = Examples(batch)
         fids, places = examples.keys(_exact_keys(feature))
         rows = pull({self.table: fids})[self.table]
-        nothing = Entries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
+        nothing = SequenceEntries(np.zeros(batch.size, np.bool_), np.zeros(batch.size, np.int64))
         bits, there = np.zeros((3, batch.size), np.uint64), np.zeros((3, batch.size), np.bool_)
         for at, own in enumerate(places):
             latest = latest_entries(examples, own, nothing, rows, rows, 1)
@@ -146,7 +148,7 @@ class Attributes(Enricher):
             for one in self.features
         }
 
-    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns, dense = dict(batch.columns), batch.dense.copy()
         for one in self.features:
             column = rows.optional(one.name, served_column(one))

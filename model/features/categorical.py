@@ -20,7 +20,7 @@ from trilith.model.features.feature import (
 )
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.fids import column_fids, missing_fid, slot_prefix
-from trilith.model.listed_texts import NO_LIST, parts_of
+from trilith.model.list_parsing import NO_LIST, parts_of
 from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U64, Bool
     from trilith.model.arrow import Column
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 
 @section
@@ -47,7 +47,7 @@ class Categorical(ValueFeature):
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return the feature IDs. "12", 12 and 12.0 are the same ID, and null and "" are missing.
 
         Raises FeatureError if the column is missing.
@@ -55,7 +55,7 @@ class Categorical(ValueFeature):
         del done
         return FidColumn(self.identified(rows)[0])
 
-    def identified(self, rows: Rows) -> tuple[U64, Column]:
+    def identified(self, rows: InputRows) -> tuple[U64, Column]:
         column = rows.identifiers(self.name, self.column)
         return column_fids(slot_prefix(self.name, self.slot), column, rows.missing), column
 
@@ -92,11 +92,11 @@ class MultiValued(ValueFeature):
             settings["separator"] = repr(self.separator)
         return settings
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return the feature IDs of each example's values. Raises FeatureError if the column is missing.
 
         Strings are split at the separator and stripped, also inside lists. Python and JSON list literals are
-        parsed (model.listed_texts), and a scalar is a list of one. Missing and empty values are dropped, so
+        parsed (model.list_parsing), and a scalar is a list of one. Missing and empty values are dropped, so
         an example may have none. Repeated values count each time.
         """
         del done
@@ -108,10 +108,10 @@ class MultiValued(ValueFeature):
         np.cumsum(present, out=kept[1:])
         return FidColumn(fids[present], kept[offsets])
 
-    def identified(self, rows: Rows) -> tuple[U64, Column]:
+    def identified(self, rows: InputRows) -> tuple[U64, Column]:
         return self._values(rows)[:2]
 
-    def _values(self, rows: Rows) -> tuple[U64, Column, I64]:
+    def _values(self, rows: InputRows) -> tuple[U64, Column, I64]:
         """Return the feature IDs of all values, the values, and the row offsets (int64[n + 1])."""
         column = rows.column(self.name, self.column)
         lists = lists_of(column)
@@ -128,7 +128,7 @@ class MultiValued(ValueFeature):
         fids = column_fids(slot_prefix(self.name, self.slot), values, rows.missing)
         return fids, values, offsets
 
-    def _reject(self, rows: Rows, offsets: I64, bad: Bool, problem: str) -> None:
+    def _reject(self, rows: InputRows, offsets: I64, bad: Bool, problem: str) -> None:
         """Reject the rows that contain a bad value. Row i's values start at offsets[i]."""
         at = np.searchsorted(offsets, np.flatnonzero(bad), side="right") - 1
         rows.reject(np.isin(np.arange(rows.size), at), self.name, self.column, problem)

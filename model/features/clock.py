@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import I64
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 _HOUR_US = 3_600_000_000
 _DAY_US = 24 * _HOUR_US
@@ -68,7 +68,7 @@ class _ClockFeature(FidFeature):
             return {"zone": self.zone}
         return {"utc_offset_hours": number(self.utc_offset_hours)}
 
-    def _local_us(self, rows: Rows) -> I64:
+    def _local_us(self, rows: InputRows) -> I64:
         if self.zone is not None:
             return zone_named(self.zone).local_us(rows.event_ts_us)
         return rows.event_ts_us + round(self.utc_offset_hours * _HOUR_US)
@@ -80,7 +80,7 @@ class HourOfDay(_ClockFeature):
 
     kind = "hour_of_day"
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         del done
         hours = self._local_us(rows) % _DAY_US // _HOUR_US
         return FidColumn(integer_fids(slot_prefix(self.name, self.slot), hours))
@@ -92,7 +92,7 @@ class DayOfWeek(_ClockFeature):
 
     kind = "day_of_week"
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return the feature IDs of the weekdays, numbered 0 to 6."""
         del done
         days = (self._local_us(rows) // _DAY_US + _EPOCH_WEEKDAY) % 7

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.model.features.feature import Feature
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 
 @section
@@ -68,7 +68,7 @@ class Cross(FidFeature):
             )
         return self
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         del rows
         return self.crossed(done)
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.features.feature import FidFeature
-from trilith.model.fids import identify_nothing
-from trilith.model.kernels.tallies import outline
+from trilith.model.fids import is_anonymous
+from trilith.model.kernels.counters import slate_offsets
 from trilith.model.lookup import LookupBuilder
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch, FidColumn
     from trilith.model.features.feature import Feature
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.ps.merge_rules import MergeRule
 
     # Reads rows by table and key, into new arrays. A missing row reads as zeros.
@@ -85,7 +85,7 @@ class Examples:
         """Wrap a batch in stream order. `groups` has a number for each example, equal within a slate."""
         slates, ticks = np.empty(batch.size + 1, np.int64), np.empty(batch.size, np.int64)
         # One kernel, because NumPy would release the GIL at each step and wait to get it back.
-        count = outline(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
+        count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
         return cls(batch, slates=slates[:count], ticks=ticks, **options)
 
     def writable_dense(self) -> F32:
@@ -102,7 +102,7 @@ class Examples:
         ids = [self.columns[name].fids for name, _ in keys]
         salted = [fids ^ salt for fids, (_, salt) in zip(ids, keys, strict=True)]
         fids, places = self.lookups.unique(np.concatenate(salted))
-        places[identify_nothing(np.concatenate(ids))] = -1
+        places[is_anonymous(np.concatenate(ids))] = -1
         return Keys(fids, places.reshape(len(keys), -1))
 
     def enriched(self) -> Batch:
@@ -160,7 +160,7 @@ class Enricher(ABC):
         """Return the filled-in values of a batch as columns for the impression log."""
 
     @abstractmethod
-    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch with the logged values of its records, and defaults for values still missing."""
 
 

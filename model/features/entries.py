@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.model.batch import FidColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
-from trilith.model.kernels.memories import recall
+from trilith.model.kernels.sequences import look_up_and_record
 from trilith.ps.event_order import ENTRY, ORDER_WORDS, orders_of
 from trilith.ps.merge_rules import words_of
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 ENTRY_WIDTH = ENTRY + ORDER_WORDS
 
 
-class Entries(NamedTuple):
+class SequenceEntries(NamedTuple):
     """Which of n examples append an entry, and the 48-bit value of each."""
 
     happened: Bool
@@ -28,7 +28,7 @@ class Entries(NamedTuple):
 
 
 def latest_entries(
-    examples: Examples, places: I64, entries: Entries, rows: F32, updates: F32, most: int
+    examples: Examples, places: I64, entries: SequenceEntries, rows: F32, updates: F32, most: int
 ) -> FidColumn:
     """Return for each example up to `most` entries from before its slate, latest first.
 
@@ -41,7 +41,7 @@ def latest_entries(
     out, offsets = np.empty(batch.size * most, np.uint64), np.empty(batch.size + 1, np.int64)
     times = slates, ticks, orders_of(batch.event_ts_us, batch.ranks)
     words = words_of(rows), words_of(updates)
-    recall(places, *times, *entries, *words, rows.shape[1], most, out, offsets)
+    look_up_and_record(places, *times, *entries, *words, rows.shape[1], most, out, offsets)
     return FidColumn(out[: offsets[-1]], offsets)
 
 

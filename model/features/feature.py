@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.model.arrow import Column
     from trilith.model.batch import FidColumn
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 DEFAULT_TABLE = "embedding"
 Pooling = Literal["sum", "mean"]
@@ -47,7 +47,7 @@ class Feature:
     kind: Its name in a job file. Its docstring and key() fields appear in the job-file reference, along with
     the common keys in job.features. A field must not shadow a base property that has another meaning.
 
-    reads: The input that extract() needs, so that serving.predict.direct can compute it without Arrow:
+    reads: The input that extract() needs, so that serving.predict.fast_path can compute it without Arrow:
     - id: one column, hashed by model.fids, which a kernel can do directly from a request.
     - number: Rows.numbers() of its columns.
     - time: only the event time.
@@ -177,7 +177,7 @@ class FidFeature(Feature):
         """The maximum number of IDs per example of a multi-valued feature, or None if it is unlimited."""
         return None
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return the feature IDs, given its members' IDs in `done`. Raises FeatureError for a missing column."""
         raise NotImplementedError
 
@@ -202,7 +202,7 @@ class ValueFeature(FidFeature):
         """The delimiter at which strings are split into values, or None."""
         return None
 
-    def identified(self, rows: Rows) -> tuple[U64, Column]:
+    def identified(self, rows: InputRows) -> tuple[U64, Column]:
         """Return all values' feature IDs (uint64[m]) and the values themselves, including missing ones."""
         raise NotImplementedError
 
@@ -222,7 +222,7 @@ class DenseFeature(Feature):
         """The names of the dense inputs: the feature's name, then derived names in ps.dense.Parts format."""
         return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
 
-    def check_request(self, rows: Rows) -> None:
+    def check_request(self, rows: InputRows) -> None:
         """Raise FeatureError if a request's rows would be too expensive for a server to process."""
 
     @property
@@ -240,7 +240,7 @@ class DenseFeature(Feature):
         """The neutral model input, which carries no information about the value."""
         return 0.0
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return float32[n] (or [n, size]) values, 0 if rejected. Raises FeatureError for a missing column."""
         raise NotImplementedError
 

@@ -15,7 +15,7 @@ from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, Enricher, served_column
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
-    Entries,
+    SequenceEntries,
     identities,
     is_missing,
     latest_entries,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.feature import Feature
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec
 
 # An odd multiplier, so that each slot gets a distinct key pattern.
@@ -96,7 +96,7 @@ class History(FidFeature):
         thing, _ = (with_one_id(self, "a history", name, others) for name in self.members)
         return replace(self, slot=thing.slot, table=thing.table)
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return no IDs. The Histories enricher fills them in."""
         del done
         return FidColumn.empty(rows.size)
@@ -134,7 +134,7 @@ class Histories(Enricher):
         acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
         for one, places in zip(self.features, keys.places, strict=True):
             items = examples.columns[one.of].fids
-            entries = Entries(acted & ~is_missing(items), identities(items))
+            entries = SequenceEntries(acted & ~is_missing(items), identities(items))
             # Two features may share rows, so each one reads a copy.
             found = latest_entries(examples, places, entries, rows.copy(), updates, one.last)
             fids = found.fids | slot_prefix(one.name, one.slot)
@@ -149,7 +149,7 @@ class Histories(Enricher):
             found[served_column(one)] = Lists(offsets, pa.array(identities(column.fids))).column
         return found
 
-    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
         for one in self.features:
             name = served_column(one)

@@ -18,14 +18,14 @@ from trilith.model.features.feature import (
     number,
 )
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
-from trilith.model.written_numbers import doubtful
+from trilith.model.formatted_numbers import ambiguous_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
     from trilith.base.arrays import F32, F64, I64, Bool
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.numbers import Numbers
 
 Transform = Literal["none", "log1p", "signed_log1p", "sqrt"]
@@ -151,7 +151,7 @@ class Numeric(DenseFeature):
         # NaN maps to the median.
         return math.nan if self.normalised else 0.0
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return the inputs as float32[n], 0 for rejected rows. Raises FeatureError for a missing column.
 
         With fixed scaling, a row is rejected if its value is invalid, infinite, above LARGEST_INPUT after
@@ -195,7 +195,7 @@ class Numeric(DenseFeature):
         sizes = np.square(values) if self.transform == "sqrt" else np.expm1(np.abs(values))
         return np.copysign(sizes, values)
 
-    def _scaled(self, rows: Rows, numbers: Numbers) -> F32:
+    def _scaled(self, rows: InputRows, numbers: Numbers) -> F32:
         """Return the inputs of a feature with fixed scaling."""
         out = self._input(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
@@ -208,7 +208,7 @@ class Numeric(DenseFeature):
         _reject(self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, ""))
         return np.where(good, out, np.float32(0))
 
-    def _bounded(self, rows: Rows, numbers: Numbers) -> F32:
+    def _bounded(self, rows: InputRows, numbers: Numbers) -> F32:
         """Return the inputs of a feature with learned scaling, clipping very large values."""
         values = numbers.values
         if self.missing is not None:
@@ -288,7 +288,7 @@ class Bucketised(FidFeature):
         edges = ", ".join(map(number, self.boundaries or ()))
         return {"column": self.column, "buckets": self.buckets or f"[{edges}]"}
 
-    def extract(self, rows: Rows, done: Mapping[str, FidColumn]) -> FidColumn:
+    def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return the bucket IDs. Missing values get the missing ID; invalid or infinite ones are rejected.
 
         Raises FeatureError if the column is missing.
@@ -321,13 +321,13 @@ class Bucketised(FidFeature):
 
 
 def _reject(
-    feature: str, column: str, rows: Rows, numbers: Numbers, bad: Bool, instead: str = ""
+    feature: str, column: str, rows: InputRows, numbers: Numbers, bad: Bool, instead: str = ""
 ) -> None:
     """Reject the rows in `bad` with the first reason that applies. `instead` is advice on the transform."""
     if numbers.unreadable is not None:
         unreadable = bad & numbers.unreadable
         if unreadable.any():
-            two_readings = doubtful(rows.column(feature, column), unreadable)
+            two_readings = ambiguous_numbers(rows.column(feature, column), unreadable)
             rows.reject(two_readings, feature, column, _TWO_READINGS)
         rows.reject(unreadable, feature, column, "is not a number")
     rows.reject(bad & numbers.missing, feature, column, "is missing and has no default")

@@ -48,7 +48,7 @@ class Rejection(NamedTuple):
         return self.problem == MISSING
 
 
-class Rows:
+class InputRows:
     """The input rows of one feature extraction, and the rejections collected for them by row number.
 
     columns: The raw record batch, with n rows or a request's one context row. event_ts_us: int64[n].
@@ -72,9 +72,9 @@ class Rows:
         self._index = {name: i for i, name in enumerate(columns.schema.names)}
         self._numbers: dict[str, Numbers] = {}
 
-    def aside(self) -> Rows:
+    def aside(self) -> InputRows:
         """Return a view of the same rows that collects its rejections separately."""
-        other = Rows(self._columns, self.event_ts_us, self.missing, self._shared)
+        other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
         other._numbers = self._numbers
         return other
 

@@ -19,8 +19,8 @@ from trilith.model.features.exact_numbers import Exact, exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Numeric
-from trilith.model.features.rows import Rows
-from trilith.model.features.statistics import Statistics, believed
+from trilith.model.features.rows import InputRows
+from trilith.model.features.statistics import Statistics, logged_statistic_columns
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.slates import slate_keys
 from trilith.ps.features import FeatureDescription
@@ -110,7 +110,7 @@ class FeatureSpec:
         return self._columns_of(self.features)
 
     @cached_property
-    def asked_columns(self) -> tuple[str, ...]:
+    def request_columns(self) -> tuple[str, ...]:
         """The raw columns that inference needs."""
         return self._columns_of(f for f in self.features if f.name not in self.held)
 
@@ -120,11 +120,11 @@ class FeatureSpec:
         return tuple(dict.fromkeys(raw for name in read for raw in of.get(name, (name,))))
 
     @cached_property
-    def _held_rows(self) -> Mapping[str, Rows]:
+    def _held_rows(self) -> Mapping[str, InputRows]:
         """A single row with the fixed inference value, for each feature that has one."""
         of = {one.name: one.columns[0] for one in self.features if one.name in self.held}
         return {
-            name: Rows(
+            name: InputRows(
                 pa.RecordBatch.from_pydict({column: [self.held[name]]}),
                 np.zeros(1, np.int64),
                 self.missing,
@@ -148,14 +148,14 @@ class FeatureSpec:
         return bool(self.enrichers)
 
     @property
-    def counts_tallies(self) -> bool:
+    def counts_counters(self) -> bool:
         """Whether view and action records, if any, are counted on arrival rather than with examples."""
         return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 
     @property
     def logged(self) -> tuple[str, ...]:
         """The optional record columns that hold the stateful features' values as they were served."""
-        return (*believed(self.statistics), *self.served_columns)
+        return (*logged_statistic_columns(self.statistics), *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
@@ -172,7 +172,7 @@ class FeatureSpec:
         numeric = (one for one in self.features if isinstance(one, Numeric) and one.attribute_of)
         return tuple(one for one in numeric if one.attribute_of == self.recommended)
 
-    def exact_numbers(self, rows: Rows) -> Exact | None:
+    def exact_numbers(self, rows: InputRows) -> Exact | None:
         """Return the values of filtered_numbers for Batch.exact. extract() rejects the invalid ones."""
         found = [
             exact_numbers(rows.aside().scalars(one.name, one.column), self.missing)
@@ -252,26 +252,26 @@ class FeatureSpec:
         shared: pa.RecordBatch | None = None,
         *,
         max_ids: int | None = None,
-        asked: bool = False,
+        requested: bool = False,
     ) -> Extracted:
         """Extract the feature IDs and dense inputs of n rows. Rows with invalid values are rejected.
 
         shared: One row that applies to all n, such as a request's user. Its features are extracted only once.
-        asked: True for inference, which uses the `held` values. max_ids: A limit on the total number of IDs.
+        requested: True for inference, which uses the `held` values. max_ids: A limit on the total number of IDs.
         Raises FeatureError if a column is missing, or before the number of IDs would exceed max_ids.
         """
         size = columns.num_rows
         budget = _IdBudget(max_ids, size)
-        each = Rows(columns, event_ts_us, self.missing, shared)
-        once = None if shared is None else Rows(shared, event_ts_us[:1], self.missing)
+        each = InputRows(columns, event_ts_us, self.missing, shared)
+        once = None if shared is None else InputRows(shared, event_ts_us[:1], self.missing)
         for computed in self.computed:
             for rows, given in ((each, columns), (once, shared)):
                 if rows is not None and given is not None:
                     for kind, failed in computed.failed(given).items():
                         rows.reject(failed, SUBJECT, computed.failures, f"raised {kind}")
-        held = self._held_rows if asked else {}
+        held = self._held_rows if requested else {}
         done: dict[str, FidColumn] = {}
-        for feature in self.in_order_of_need:
+        for feature in self.in_dependency_order:
             shared_rows = held.get(feature.name, once)
             if shared_rows is not None and _all_in(shared_rows, feature):
                 found = feature.extract(shared_rows, done)
@@ -295,7 +295,7 @@ class FeatureSpec:
         rejections = each.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
-        if self.in_order_of_need is not self.with_fids:
+        if self.in_dependency_order is not self.with_fids:
             done = {f.name: done[f.name] for f in self.with_fids}
         return Extracted(size, done, dense, rejections)
 
@@ -316,7 +316,7 @@ class FeatureSpec:
         return self.features[: len(self.features) - counted]
 
     @cached_property
-    def in_order_of_need(self) -> tuple[FidFeature, ...]:
+    def in_dependency_order(self) -> tuple[FidFeature, ...]:
         """The categorical features, with members ordered before the features that combine them."""
         ordered = tuple(sorted(self.with_fids, key=lambda f: bool(f.members)))
         return self.with_fids if ordered == self.with_fids else ordered
@@ -360,7 +360,7 @@ def describe_features(spec: FeatureSpec) -> Features:
     )
 
 
-def _all_in(once: Rows, feature: Feature) -> bool:
+def _all_in(once: InputRows, feature: Feature) -> bool:
     return bool(feature.columns) and all(name in once for name in feature.columns)
 
 

@@ -15,7 +15,7 @@ from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 Measure = Literal["count", "rate", "age", "since", "mean"]
 Context = Literal["", "lead", "rank", "size"]
@@ -24,7 +24,7 @@ VIEW = "view"
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class CounterKey:
     """The key of a statistic: one ID feature or a pair. With `after`, the first is its last acted-on item."""
 
     of: tuple[str, ...]
@@ -37,7 +37,7 @@ class Counted:
 
 
 @cache
-def _name(of: Counted, outcome: str, measure: str, window_s: int, context: str) -> str:
+def _name(of: CounterKey, outcome: str, measure: str, window_s: int, context: str) -> str:
     """Return a statistic's name. It is cached because every batch needs all names."""
     window = format_duration(window_s) if window_s else ""
     return " ".join(part for part in (of.name, outcome, measure, window, context) if part)
@@ -53,7 +53,7 @@ class Statistic(DenseFeature):
     kind = "statistic"
     reads = "values"
 
-    of: Counted
+    of: CounterKey
     measure: Measure
     outcome: str = ""
     window_s: int = 0
@@ -76,7 +76,7 @@ class Statistic(DenseFeature):
         after = ("after",) if self.of.after else ()
         return {"scale": "learned", "ids": ", ".join((*self.of.of, *after))}
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         """Return the values that the rows provide, and NaN for those that the Statistics enricher fills in."""
         column = rows.optional(self.name, self.name)
         if column is None:

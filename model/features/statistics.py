@@ -15,11 +15,12 @@ import numpy as np
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import Duration, Name, Text, key, section
 from trilith.model.features.enricher import Enriched, Enricher, Keys
-from trilith.model.features.statistic import VIEW, Counted, Statistic
-from trilith.model.kernels import pages, tallies
+from trilith.model.features.statistic import VIEW, CounterKey, Statistic
+from trilith.model.kernels import counters as counter_kernels
+from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
 from trilith.ps.event_order import orders_of
-from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
+from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.ps.merge_rules import words_of
 from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, parts_of
 from trilith.ps.state.tables import state_table
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U8, U32, U64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Examples, Pull
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.ps.table.spec import TableSpec
 
 SUBJECT = "statistics"
@@ -39,13 +40,18 @@ SUBJECT = "statistics"
 VIEWS = "views"
 
 _MEASURES = {
-    "count": tallies.COUNT,
-    "rate": tallies.RATE,
-    "age": tallies.AGE,
-    "since": tallies.SINCE,
-    "mean": tallies.MEAN,
+    "count": counter_kernels.COUNT,
+    "rate": counter_kernels.RATE,
+    "age": counter_kernels.AGE,
+    "since": counter_kernels.SINCE,
+    "mean": counter_kernels.MEAN,
 }
-_CONTEXTS = {"": pages.PLAIN, "lead": pages.LEAD, "rank": pages.RANK, "size": pages.SIZE}
+_CONTEXTS = {
+    "": slate_kernels.PLAIN,
+    "lead": slate_kernels.LEAD,
+    "rank": slate_kernels.RANK,
+    "size": slate_kernels.SIZE,
+}
 # Reserved slots: the global row, ID pairs, and pairs of (last item acted on, item shown).
 ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
@@ -97,7 +103,7 @@ class StatisticsSection:
 class _Seen(NamedTuple):
     """Examples as the kernels take them. happened: uint8[1 + labels, n]. items: the low 48 bits of each item."""
 
-    pages: I64
+    slates: I64
     ticks: I64
     orders: I64
     happened: U8
@@ -112,7 +118,7 @@ class Statistics(Enricher):
     labels: the names of the counted labels. numbers: the columns whose means are taken.
     """
 
-    counted: tuple[Counted, ...]
+    counted: tuple[CounterKey, ...]
     inputs: tuple[Statistic, ...]
     labels: tuple[str, ...]
     windows_s: tuple[int, ...]
@@ -144,7 +150,7 @@ class Statistics(Enricher):
         """Whether a candidate's inputs depend on the other candidates of its slate."""
         return any(one.context for one in self.inputs)
 
-    def numbers_of(self, rows: Rows) -> F64:
+    def numbers_of(self, rows: InputRows) -> F64:
         """Read the averaged columns as float64[n, columns], NaN if missing. Rejects invalid rows."""
         found = np.empty((rows.size, len(self.numbers)))
         for at, name in enumerate(self.numbers):
@@ -199,28 +205,30 @@ class Statistics(Enricher):
         out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
         if is_small:
             tick = _tick(examples.now_us)
-            tallies.inputs_of_few(places, tick, words, *settings, self._contexts, ordered, out)
+            counter_kernels.inputs_of_few(
+                places, tick, words, *settings, self._contexts, ordered, out
+            )
             return out
         seen = seen or self._seen(examples)
-        tallies.measure(places, *seen, words, words_of(updates), *settings)
+        counter_kernels.measure(places, *seen, words, words_of(updates), *settings)
         if len(measures):
-            pages.within_pages(measured, seen.pages, self._contexts, ordered, out)
+            slate_kernels.within_slates(measured, seen.slates, self._contexts, ordered, out)
         return out
 
     def logged(self, batch: Batch) -> Mapping[str, Any]:
         return dict(zip(self.names, self.within(batch.dense).T.copy(), strict=True))
 
-    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch as it is, because Statistic.extract() has read the logged values."""
         del rows
         return batch
 
     @cached_property
-    def _plain(self) -> list[Counted]:
+    def _plain(self) -> list[CounterKey]:
         return [one for one in self.counted if not one.after]
 
     @cached_property
-    def _after(self) -> Counted | None:
+    def _after(self) -> CounterKey | None:
         return next((one for one in self.counted if one.after), None)
 
     def _seen(self, examples: Examples) -> _Seen:
@@ -242,17 +250,17 @@ class Statistics(Enricher):
         return _Seen(slates, examples.ticks, orders, happened, parts, items)
 
     def _with_pairs(
-        self, examples: Examples, after: Counted, seen: _Seen, keys: Keys, rows: F32
+        self, examples: Examples, after: CounterKey, seen: _Seen, keys: Keys, rows: F32
     ) -> tuple[Keys, U64]:
         """Add the pair of each item and its user's last acted-on item. Also return the added keys."""
         (user, item), n = after.of, examples.batch.size
         last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
         shown[:] = examples.columns[item].fids
-        users = keys.places[1 + self._plain.index(Counted((user,)))]
-        events = seen.pages, seen.ticks, seen.orders, seen.happened[1], seen.items
+        users = keys.places[1 + self._plain.index(CounterKey((user,)))]
+        events = seen.slates, seen.ticks, seen.orders, seen.happened[1], seen.items
         counters = words_of(rows), self.rule.layout, self.rule.panes[-1]
         marks, times, orders, lasts = np.empty((4, len(rows)), np.int64)
-        tallies.acted_on_last(users, *events, *counters, marks, times, orders, lasts, last)
+        counter_kernels.acted_on_last(users, *events, *counters, marks, times, orders, lasts, last)
         cross_fids(last.view(np.uint64), shown, np.uint64(AFTER_SLOT << 48), pairs)
         more, own = examples.lookups.unique(pairs)
         own += len(rows)
@@ -298,7 +306,7 @@ class Statistics(Enricher):
         )
 
 
-def believed(statistics: Statistics | None) -> tuple[str, ...]:
+def logged_statistic_columns(statistics: Statistics | None) -> tuple[str, ...]:
     """Return the names of the optional record columns that hold logged statistics."""
     return () if statistics is None else statistics.names
 

@@ -19,7 +19,7 @@ from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import attribute_key_of
 from trilith.model.features.enricher import Enriched, Enricher, served_column
-from trilith.model.features.entries import ENTRY_WIDTH, Entries, latest_entries
+from trilith.model.features.entries import ENTRY_WIDTH, SequenceEntries, latest_entries
 from trilith.model.features.feature import DenseFeature, attribute_key
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Examples, Keys, Pull
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec
 
 logger = logging.getLogger(__name__)
@@ -69,12 +69,12 @@ class _VectorFeature(DenseFeature):
     def columns(self) -> tuple[str, ...]:
         return (self.column,)
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         found = self.given(rows)
         # The StoredVectors enricher fills in missing attributes.
         return np.nan_to_num(found, copy=False) if self.attribute_of is None else found
 
-    def given(self, rows: Rows) -> F32:
+    def given(self, rows: InputRows) -> F32:
         """Return the vectors as a new float32[n, size] array, with NaN for rows that have none."""
         raise NotImplementedError
 
@@ -96,7 +96,7 @@ class Vector(_VectorFeature):
     )
     attribute_of: Name | None = attribute_key()
 
-    def given(self, rows: Rows) -> F32:
+    def given(self, rows: InputRows) -> F32:
         """Read lists, Spark vectors and strings such as "[0.1, 0.2]". Reject wrong sizes and invalid values."""
         lists = _split(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
@@ -282,7 +282,7 @@ class EncodedText(_VectorFeature):
             self.checksum,
         )
 
-    def check_request(self, rows: Rows) -> None:
+    def check_request(self, rows: InputRows) -> None:
         new = self.load().count_new(self._texts(rows)[0])
         if new > _MOST_NEW_TEXTS:
             raise FeatureError(
@@ -291,7 +291,7 @@ class EncodedText(_VectorFeature):
                 f"{_MOST_NEW_TEXTS} new texts per request, or store them per ID with attribute_of",
             )
 
-    def given(self, rows: Rows) -> F32:
+    def given(self, rows: InputRows) -> F32:
         """Encode the texts. Raises ModelError if the encoder is unavailable or has the wrong output size."""
         distinct, codes = self._texts(rows)
         # The last row stays NaN, for examples without a text.
@@ -301,7 +301,7 @@ class EncodedText(_VectorFeature):
                 found[at] = self.load().vector(text)
         return found[codes]
 
-    def _texts(self, rows: Rows) -> tuple[list[Any], I64]:
+    def _texts(self, rows: InputRows) -> tuple[list[Any], I64]:
         """Return the distinct texts, and each row's index among them or -1."""
         column, failed = texts(rows.scalars(self.name, self.column))
         if failed is not None:
@@ -353,7 +353,9 @@ class StoredVectors(Enricher):
             # An entry records the source of the latest vector: 0 for the row, i + 1 for example i.
             last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
             last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
-            given = Entries(~lacks if views is None else ~lacks & views, 1 + np.arange(size))
+            given = SequenceEntries(
+                ~lacks if views is None else ~lacks & views, 1 + np.arange(size)
+            )
             found = latest_entries(examples, own, given, last, added, 1)
             source = np.full(size, -1)
             source[found.lengths > 0] = found.fids
@@ -374,7 +376,7 @@ class StoredVectors(Enricher):
             for one, vectors in each
         }
 
-    def as_served(self, batch: Batch, rows: Rows) -> Batch:
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         dense = batch.dense.copy()
         for one, vectors in zip(self.features, self._within(dense), strict=True):
             name = served_column(one)

@@ -1,1 +1,1 @@
-"""Numba kernels of features and models: plain arrays in, plain arrays out, no allocation."""
+"""Numba kernels for feature hashing, embeddings, interactions, layers and real-time statistics."""

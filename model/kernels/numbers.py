@@ -45,7 +45,7 @@ def digits_of(text: U8, begin: int, end: int) -> tuple[np.uint64, int, bool]:
 
 @called_with(read_only="starts text")
 @kernel
-def whole_numbers(starts: I32, text: U8, out: I64, other: Bool) -> int:
+def parse_integers(starts: I32, text: U8, out: I64, other: Bool) -> int:
     """Parse strings of digits with an optional minus sign as int64, and return how many failed to parse.
 
     starts: int32[n + 1], offsets into text (uint8[m]). out: int64[n], 0 where other (bool[n]) is True.

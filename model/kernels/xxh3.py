@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.jit.decorators import inlined, seldom
+from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.intrinsics import folded_product, load_bytes
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def _mixed(text: U8, at: int, secret_at: int) -> np.uint64:
     )
 
 
-@seldom
+@out_of_line
 def _of_17_to_240(text: U8, begin: int, end: int) -> np.uint64:
     n = end - begin
     h = np.uint64(n) * _P64_1

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.model.graph import GraphInputs, Value
 
 
-class Attention:
+class AttentionPooling:
     """Attention pooling of one history field (a model.models.derived.Derivation). It starts as the mean."""
 
     def __init__(self, field: FidField, width: int, lead: int) -> None:

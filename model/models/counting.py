@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.models.options import ModelOptions, kind_key
-from trilith.model.scratch import Pending
+from trilith.model.scratch import SavedForward
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -29,7 +29,7 @@ class Counting:
 
     def __init__(self, layout: FeatureLayout) -> None:
         del layout
-        self._pending: Pending[None] = Pending()
+        self._pending: SavedForward[None] = SavedForward()
 
     @property
     def row_width(self) -> int:

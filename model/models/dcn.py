@@ -23,7 +23,7 @@ from trilith.model.models.options import (
     hidden_key,
     kind_key,
 )
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,7 +65,7 @@ class Dcn:
         # Rename the crossed inputs, so that weights trained on the plain inputs are not reused for them.
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
         self._mlp = Mlp("mlp", self._parts if self._parallel else crossed, hidden, self._scratch)
-        self._pending: Pending[tuple[F32, F32]] = Pending()
+        self._pending: SavedForward[tuple[F32, F32]] = SavedForward()
 
     @property
     def row_width(self) -> int:

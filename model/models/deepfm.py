@@ -17,7 +17,7 @@ from trilith.model.models.multi_head import MultiHeadDeepFm
 from trilith.model.models.options import ModelOptions, Widths, dim_key, hidden_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.shared_product import SharedProduct
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,7 +47,7 @@ class DeepFm:
         self._scratch = Scratch()
         self._product = SharedProduct(layout, dim, 1, self._scratch)
         self._mlp = Mlp("mlp", layout.parts(dim), hidden, self._scratch, self._product)
-        self._pending: Pending[tuple[I64, F32, F32, F32]] = Pending()
+        self._pending: SavedForward[tuple[I64, F32, F32, F32]] = SavedForward()
         self._packed = self._mlp.packed(_OUT)
         # The MLP's input mapping for each field order seen in requests.
         self._lines: dict[bytes, I64] = {}

@@ -14,9 +14,9 @@ import numpy as np
 from trilith.model.batch import Gradients, Inputs, Lookup
 from trilith.model.features import FidField
 from trilith.model.model import DenseShape, Layered, LayeredModel
-from trilith.model.models.attention import Attention
+from trilith.model.models.attention import AttentionPooling
 from trilith.model.models.embedding import Embedding
-from trilith.model.scratch import Pending
+from trilith.model.scratch import SavedForward
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -90,10 +90,10 @@ class DerivedModel:
         self.inner = build(replace(layout, fields=tuple(fields)))
         shape = self.row_width, self.leading_zeros
         self._derivations: list[Derivation] = [
-            *(Attention(field, *shape) for field in layout.fields if field.is_attended),
+            *(AttentionPooling(field, *shape) for field in layout.fields if field.is_attended),
             *(Projection(name, layout.spans[name], *shape) for name in layout.vectors),
         ]
-        self._pending: Pending[None] = Pending()
+        self._pending: SavedForward[None] = SavedForward()
 
     @property
     def row_width(self) -> int:
@@ -161,7 +161,7 @@ class DerivedLayers(DerivedModel):
         plain = tuple(field for field in layout.fields if not field.is_attended)
         self._plain = Embedding(replace(layout, fields=plain), self._dim, lead=True)
         self._all_at_once = np.zeros(len(plain), np.int64)
-        self._paired: Pending[tuple[F32, F32]] = Pending()
+        self._paired: SavedForward[tuple[F32, F32]] = SavedForward()
 
     def forward_layered(self, inputs: Inputs) -> Layered:
         inputs, n = self._derived(inputs), inputs.batch.size

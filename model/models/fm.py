@@ -12,7 +12,7 @@ from trilith.model.graph import pairs_of
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,7 +41,7 @@ class FactorisationMachine:
         self._columns = np.where(pooled, (np.cumsum(pooled) - 1) * dim, -1)
         self._width = int(np.count_nonzero(pooled)) * dim
         self._scratch = Scratch()
-        self._pending: Pending[tuple[F32, F32]] = Pending()
+        self._pending: SavedForward[tuple[F32, F32]] = SavedForward()
 
     @property
     def row_width(self) -> int:

@@ -13,7 +13,7 @@ from trilith.model.kernels.candidates import add_weights, add_weights_of_few
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, kind_key
-from trilith.model.scratch import Pending
+from trilith.model.scratch import SavedForward
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class LogisticRegression:
         self._layout = layout
         self._embedding = Embedding(layout, 0, lead=True)
         self._no_vectors = np.empty((0, 0), np.float32)
-        self._pending: Pending[None] = Pending()
+        self._pending: SavedForward[None] = SavedForward()
 
     @property
     def row_width(self) -> int:

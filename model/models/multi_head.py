@@ -16,7 +16,7 @@ from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.mlp import Mlp
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -54,7 +54,7 @@ class MultiHeadDeepFm:
         parts = layout.parts(dim)
         self._mlps = [Mlp(name, parts, hidden, self._scratch) for name in names]
         self._parts = parts
-        self._pending: Pending[tuple[F32, F32, F32, list[F32], list[F32]]] = Pending()
+        self._pending: SavedForward[tuple[F32, F32, F32, list[F32], list[F32]]] = SavedForward()
 
     @property
     def row_width(self) -> int:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.kernels.embedding import scatter
@@ -19,10 +19,10 @@ from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
+from trilith.model.models.torch_checks import checked_spec
 from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
 from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
-from trilith.model.models.torch_trial import tried_out
-from trilith.model.scratch import Pending, Scratch
+from trilith.model.scratch import SavedForward, Scratch
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.table.arrays import for_kernel
 
@@ -54,18 +54,18 @@ class ModuleModel:
         self._options, self._has_heads = options, has_heads
         self._torch = import_torch()
         self._use_threads(1)
-        self._spec = tried_out(spec)
+        self._spec = checked_spec(spec)
         self._module = self._spec.make()
         self._parameters = {f"module.{name}": one for name, one in self._module.named_parameters()}
         self._initial = {name: _array(one).copy() for name, one in self._parameters.items()}
         self._buffers = {n: _array(one).copy() for n, one in saved_buffers(self._module).items()}
         self._size = sum(one.size for one in self._initial.values())
-        self._processors = processors()
+        self._processors = available_cpus()
         self._device: str | None = None
         self._runtime: Runtime | None = None
         self._embedding = Embedding(replace(spec.layout, fields=spec.ids), spec.dim, lead=True)
         self._scratch = Scratch()
-        self._pending: Pending[tuple[list[Any], Any]] = Pending()
+        self._pending: SavedForward[tuple[list[Any], Any]] = SavedForward()
 
     @property
     def row_width(self) -> int:

@@ -81,7 +81,7 @@ class ModuleSpec:
     """Everything needed to create the same module in any process. path: MODULE:CLASS. arguments: JSON.
 
     Tensors are passed as a flat list: ids, linear, all dense inputs, then each history's embeddings and
-    lengths. model.models.torch_trial sets the last two fields. never_empty: Histories that get one entry of
+    lengths. model.models.torch_checks sets the last two fields. never_empty: Histories that get one entry of
     zeros instead of none. has_own_statistics: The module's own code updates buffers from each batch.
     """
 
@@ -134,7 +134,7 @@ class ModuleSpec:
             module.float().eval()
             # This first call gives lazy layers their shapes.
             with torch.no_grad():
-                self.logits(module, [*map(torch.from_numpy, self.made_up(3, empty=()))])
+                self.logits(module, [*map(torch.from_numpy, self.synthetic(3, empty=()))])
         return module
 
     def inputs(self, tensors: Sequence[Any]) -> ModuleInputs:
@@ -170,7 +170,7 @@ class ModuleSpec:
             raise self.error(f"returned {shape} for {n} examples; return logits of shape {wanted}")
         return found.reshape(n, self.labels)[:size].float()
 
-    def made_up(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
+    def synthetic(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
         """Return the flat list for n synthetic examples, as arrays.
 
         Lengths are unsorted. Only batches of more than three examples have a full history. empty: the histories that are empty in

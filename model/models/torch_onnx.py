@@ -106,7 +106,7 @@ def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
     for one in weights:  # a layer that starts at zero would hide the layers below it
         one += rng.normal(0, 0.05, one.shape)
     weights += [one.numpy() for one in saved_buffers(module).values()]
-    for arrays in map(spec.made_up, (1, 12)):
+    for arrays in map(spec.synthetic, (1, 12)):
         found = runtime(arrays + weights)
         expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
         tolerance = 1e-4 * (1 + np.abs(expected).max())
@@ -145,7 +145,7 @@ def _export(spec: ModuleSpec) -> bytes:
     import_extra("onnxscript", "torch", "exporting")
     _patch_for_export(torch)
     state = {**dict(module.named_parameters()), **saved_buffers(module)}
-    given = [*map(torch.from_numpy, spec.made_up(7))]
+    given = [*map(torch.from_numpy, spec.synthetic(7))]
     base: Any = torch.nn.Module
 
     class Stateless(base):  # type: ignore[misc]

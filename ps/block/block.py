@@ -65,7 +65,7 @@ class FilterDelta:
 
 
 @dataclass(frozen=True, slots=True)
-class TableTally:
+class TableCounter:
     """A table's counters since training began. They survive restores."""
 
     rows_admitted: int = 0
@@ -100,7 +100,7 @@ class Block:
     filters: Mapping[str, FilterDelta]
     after: Cursor | None = None
     owners: Mapping[str, int] = field(default_factory=dict)
-    tallies: Mapping[str, TableTally] = field(default_factory=dict)
+    counters: Mapping[str, TableCounter] = field(default_factory=dict)
     pushes_applied: int = 0
     pushes_repeated: int = 0
 

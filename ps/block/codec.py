@@ -18,7 +18,7 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import CorruptBlockError, ForeignBlockError, ShapeError
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -103,9 +103,9 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             ]
         )
         arrays += [_little(change.lines, _U32), _little(change.cells, _BYTE)]
-    tallies = [
+    counters = [
         [name, t.rows_admitted, t.rows_expired, t.rows_evicted, t.occurrences_refused]
-        for name, t in sorted(block.tallies.items())
+        for name, t in sorted(block.counters.items())
     ]
     header = msgpack.packb(
         [
@@ -123,7 +123,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             filters,
             None if block.after is None else list(block.after),
             sorted(block.owners.items()),
-            tallies,
+            counters,
             block.pushes_applied,
             block.pushes_repeated,
         ]
@@ -215,7 +215,7 @@ def _unpacked(header: memoryview) -> list[object]:
 
 def _read_block(fields: list[object], body: _Body) -> Block:
     model, shard, generation, epoch, base, event, sealed, ingest, positions, *rest = fields
-    tables, dense, filters, after, owners, tallies, applied, repeated = rest
+    tables, dense, filters, after, owners, counters, applied, repeated = rest
     block = Block(
         model=_text(model, "model"),
         shard=_integer(shard, "shard"),
@@ -233,9 +233,9 @@ def _read_block(fields: list[object], body: _Body) -> Block:
         },
         after=None if after is None else _read_cursor(after),
         owners=_numbers_by_name(owners, "owners"),
-        tallies={
-            name: TableTally(*(_integer(count, "tally") for count in entry[1:]))
-            for name, entry in _entries(tallies, "tallies", 5)
+        counters={
+            name: TableCounter(*(_integer(count, "tally") for count in entry[1:]))
+            for name, entry in _entries(counters, "tallies", 5)
         },
         pushes_applied=_integer(applied, "pushes applied"),
         pushes_repeated=_integer(repeated, "pushes repeated"),

@@ -44,7 +44,7 @@ def new_header(
         dense={},
         filters={},
         owners=dict(progress.owners),
-        tallies={name: table.tally() for name, table in sorted(tables.items())},
+        counters={name: table.counter() for name, table in sorted(tables.items())},
         pushes_applied=progress.pushes_applied,
         pushes_repeated=progress.pushes_repeated,
     )
@@ -105,8 +105,8 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
     dense.restore(block.dense)
     for name, change in block.filters.items():
         tables[name].admission.apply(change, replace=block.base)
-    for name, tally in block.tallies.items():
-        tables[name].carry_on(tally)
+    for name, counter in block.counters.items():
+        tables[name].carry_on(counter)
     progress.follow(block)
     now_s = progress.now_s(block.event_ts_us)
     for table in tables.values():
@@ -151,7 +151,7 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
         tables={},
         dense={**before.dense, **block.dense},
         filters=filters,
-        tallies={**before.tallies, **block.tallies},
+        counters={**before.counters, **block.counters},
     )
 
 

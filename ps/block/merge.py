@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
 from trilith.ps.block.header import fold
 from trilith.ps.kernels import merge
 from trilith.ps.kernels.routing import BUCKETS, group_by_shard
@@ -256,7 +256,7 @@ def combined_header(
             for name in sorted(names)
         },
         owners=owners,
-        tallies=_summed([header.tallies for header in headers]) if shard == 0 else {},
+        counters=_summed([header.counters for header in headers]) if shard == 0 else {},
         pushes_applied=max(header.pushes_applied for header in headers),
         pushes_repeated=sum(header.pushes_repeated for header in headers) if shard == 0 else 0,
     )
@@ -278,15 +278,15 @@ def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
     return first if export is None else export
 
 
-def _summed(tallies: Sequence[Mapping[str, TableTally]]) -> dict[str, TableTally]:
-    total: dict[str, TableTally] = {}
-    for of_shard in tallies:
-        for name, tally in of_shard.items():
-            so_far = total.get(name, TableTally())
-            total[name] = TableTally(
-                rows_admitted=so_far.rows_admitted + tally.rows_admitted,
-                rows_expired=so_far.rows_expired + tally.rows_expired,
-                rows_evicted=so_far.rows_evicted + tally.rows_evicted,
-                occurrences_refused=so_far.occurrences_refused + tally.occurrences_refused,
+def _summed(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, TableCounter]:
+    total: dict[str, TableCounter] = {}
+    for of_shard in counters:
+        for name, counter in of_shard.items():
+            so_far = total.get(name, TableCounter())
+            total[name] = TableCounter(
+                rows_admitted=so_far.rows_admitted + counter.rows_admitted,
+                rows_expired=so_far.rows_expired + counter.rows_expired,
+                rows_evicted=so_far.rows_evicted + counter.rows_evicted,
+                occurrences_refused=so_far.occurrences_refused + counter.occurrences_refused,
             )
     return total

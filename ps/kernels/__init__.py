@@ -1,1 +1,1 @@
-"""Numba kernels on plain arrays: no allocation, no objects, no I/O."""
+"""Numba kernels for hash tables, optimizers, expiry and blocks. They take plain arrays, and never allocate."""

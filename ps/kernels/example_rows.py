@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
-from trilith.base.jit.decorators import seldom
+from trilith.base.jit.decorators import out_of_line
 from trilith.ps.kernels.expire import living_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find
@@ -35,7 +35,7 @@ def room_for_rows(longest: int, longest_slates: int = 0) -> int:
     return 2 * (max(RUN, longest) + longest_slates)
 
 
-@seldom
+@out_of_line
 def _own_row(
     t: TableArrays,
     layout: RowLayout,
@@ -58,7 +58,7 @@ def _own_row(
     return row
 
 
-@seldom
+@out_of_line
 def _look_up(
     t: TableArrays,
     layout: RowLayout,
@@ -86,7 +86,7 @@ def _look_up(
     return missing
 
 
-@seldom
+@out_of_line
 def begin_run(
     t: TableArrays,
     layout: RowLayout,
@@ -128,7 +128,7 @@ def begin_run(
     return last, True
 
 
-@seldom
+@out_of_line
 def find_rows(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, fids: U64, rows: I64
 ) -> None:
@@ -141,7 +141,7 @@ def find_rows(
         store(rows, i, np.int64(-1) if is_gone else row)
 
 
-@seldom
+@out_of_line
 def make_rows(
     t: TableArrays,
     layout: RowLayout,

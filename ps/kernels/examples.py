@@ -28,8 +28,8 @@ from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.losses import (
     WEIGHTED_LOGISTIC,
     base_logit,
-    note_label,
     prediction_of,
+    record_label,
     slope_of,
 )
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient
@@ -284,7 +284,7 @@ def learn_examples(
             if loss >= WEIGHTED_LOGISTIC:
                 # Early labels can change the mean by any factor, so train on the residual of the new mean.
                 logit -= base_logit(loss, base_rate) if load(base_rate, 0) > _ZERO else _ZERO
-            note_label(loss, base_rate, label, prediction, count, horizon)
+            record_label(loss, base_rate, label, prediction, count, horizon)
             if loss >= WEIGHTED_LOGISTIC:
                 logit += base_logit(loss, base_rate)
         error, curvature, distance = slope_of(loss, logit, label, count, base_rate)

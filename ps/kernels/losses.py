@@ -93,7 +93,7 @@ def _variance(loss: Int, mean: np.float32) -> np.float32:
 
 
 @inlined
-def note_label(
+def record_label(
     loss: Int,
     known: np.ndarray,
     label: np.float32,

@@ -9,7 +9,7 @@ from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.admit import admits
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REFUSED, prefetch_lines
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, prefetch_lines
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
@@ -156,7 +156,7 @@ def admitted_row(
         policies.admit_clock,
         policies.admit_changed,
     ):
-        t.counters[REFUSED] += count
+        t.counters[REJECTED] += count
         return -1
     if t.counters[LIVE] >= capacity_rows:
         evict_one(t, layout, policies, removed)

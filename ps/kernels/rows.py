@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import Int
-from trilith.base.jit.decorators import inlined, seldom
+from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.index import FREE_HEAD, NEXT_ROW, PENDING, insert, remove
 from trilith.ps.kernels.intrinsics import copy_16_floats, count_bits, load, store
 from trilith.ps.kernels.layout import (
@@ -58,7 +58,7 @@ def place_in_cut(t: TableArrays, row: Int) -> Int:
     return place + np.int64(count_bits(load(t.cut, at + FROZEN) & before))
 
 
-@seldom
+@out_of_line
 def _copy_if_waiting(t: TableArrays, layout: RowLayout, row: Int) -> None:
     at = (row >> _BITS) * CUT_WIDTH + WAITING
     bit = _ONE << np.uint64(row & _BIT_MASK)

@@ -24,7 +24,9 @@ class ShardData(Protocol):
     They raise errors from base.errors, which the client raises in turn.
     """
 
-    def check(self, shard: int, shards: int, asked: Call, generation: int | None = None) -> None:
+    def check(
+        self, shard: int, shards: int, requested: Call, generation: int | None = None
+    ) -> None:
         """Raise NotLeadingError unless this process may serve the call. This precedes every other call.
 
         The process must hold shard `shard` of `shards`, and lead it for LEADERS_CALLS. If `generation` is

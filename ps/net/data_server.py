@@ -10,8 +10,8 @@ import grpc
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.errors import SpecError
-from trilith.base.rpc.addresses import joined
-from trilith.base.rpc.listening import most_connections, why_unavailable
+from trilith.base.rpc.addresses import join_host_port
+from trilith.base.rpc.listening import max_connections, why_unavailable
 from trilith.base.rpc.tls import server_credentials
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
@@ -49,14 +49,14 @@ class ShardDataServer:
             )
         self._tls = tls
         self._host = host
-        self._asked_port = port
+        self._requested_port = port
         self._port: int | None = None
         self._threads = ThreadPoolExecutor(_MOST_THREADS, thread_name_prefix="data")
         self._server = grpc.server(
             self._threads,
             options=(
                 *SERVER_OPTIONS,
-                ("grpc.max_allowed_incoming_connections", most_connections()),
+                ("grpc.max_allowed_incoming_connections", max_connections()),
             ),
         )
         self._server.add_generic_rpc_handlers((DataService(data, token).handlers(),))
@@ -76,7 +76,7 @@ class ShardDataServer:
         host = self._host
         if host in ("0.0.0.0", "::"):  # noqa: S104  # compared, not bound
             host = socket.gethostname()
-        return joined(host, self._port)
+        return join_host_port(host, self._port)
 
     def start(self) -> None:
         """Start listening, and make the process keep freed memory (base.allocator).
@@ -84,7 +84,7 @@ class ShardDataServer:
         Raises SpecError if the address is unavailable.
         """
         keep_freed_memory()
-        address = joined(self._host, self._asked_port)
+        address = join_host_port(self._host, self._requested_port)
         try:
             if self._tls is None:
                 self._port = self._server.add_insecure_port(address)
@@ -92,7 +92,7 @@ class ShardDataServer:
                 self._port = self._server.add_secure_port(address, server_credentials(self._tls))
         except RuntimeError as error:
             raise SpecError(
-                f"the data service's address {why_unavailable(self._host, self._asked_port, error)}; "
+                f"the data service's address {why_unavailable(self._host, self._requested_port, error)}; "
                 "use another port, or 0 for any free port"
             ) from error
         self._server.start()

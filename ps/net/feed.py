@@ -16,7 +16,7 @@ from trilith.base.errors import (
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.net.feed_source import FallbackSource, SourceCounts
-from trilith.ps.net.feed_watch import WAIT_S, Watch
+from trilith.ps.net.feed_watch import WAIT_S, BlockPrefetcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -45,7 +45,7 @@ class _Followed:
 
     leader: Leader | None
     source: FallbackSource
-    watch: Watch
+    watch: BlockPrefetcher
     after: Cursor | None = None
     missed: bool = False
 
@@ -89,11 +89,11 @@ class LeaderFeed:
     def routing_table(self) -> RoutingTable:
         return self._routing_table
 
-    def when_news(self, callback: Callable[[], None]) -> None:
+    def on_new_block(self, callback: Callable[[], None]) -> None:
         """Set a callback, such as Follower.wake, that a feed thread calls for every new block."""
         self._on_news = callback
 
-    def when_moved(self, callback: Callable[[], None]) -> None:
+    def on_leader_moved(self, callback: Callable[[], None]) -> None:
         """Set a callback that a feed thread calls when a leader has moved and a new routing table is needed."""
         self._on_moved = callback
 
@@ -208,14 +208,16 @@ class LeaderFeed:
         shards = self._routing_table.shards
         reached = None if leader is None else self._connect(leader, shards)
         source = FallbackSource(shard, shards, reached, self._store, self._counts, self._selection)
-        watch = Watch(shard, source.read, self._tell, wait_s=self._wait_s, on_moved=self._look_up)
+        watch = BlockPrefetcher(
+            shard, source.read, self._report, wait_s=self._wait_s, on_moved=self._look_up
+        )
         followed = _Followed(leader, source, watch)
         if before is not None:
             followed.after, followed.missed = before.after, before.missed
         watch.start(None if self._paused or followed.missed else followed.after)
         return followed
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         self._on_news()
 
     def _look_up(self) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import BlockError, CorruptFileError, FileMissingError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import read_block
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import block_name
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_whole_shard
@@ -34,7 +34,7 @@ class StoredBlocks:
 
     model: The model fingerprint. Checkpoints of other models are ignored, and all blocks are labeled with it.
     with_state: Whether to read optimizer state, which only standbys need. buckets: The rows to put in a base.
-    look_every_s: The minimum interval between checks for a newer checkpoint.
+    poll_every_s: The minimum interval between checks for a newer checkpoint.
     """
 
     def __init__(
@@ -45,18 +45,18 @@ class StoredBlocks:
         clock: Clock,
         with_state: bool = True,
         buckets: BucketRange = ALL_BUCKETS,
-        look_every_s: float = 0.5,
+        poll_every_s: float = 0.5,
     ) -> None:
         self._location = location
         self._model = model
         self._clock = clock
         self._with_state = with_state
         self._buckets = buckets
-        self._look_every_s = look_every_s
-        self._catalog = Catalog(location)
+        self._poll_every_s = poll_every_s
+        self._catalog = CheckpointCatalog(location)
         self._looking = threading.Lock()
         self._newest: Manifest | None = None
-        self._looked_s: float | None = None
+        self._polled_s: float | None = None
 
     def shards(self) -> int | None:
         """Return the newest checkpoint's shard count, or None if this model has none. Raises StoreError."""
@@ -108,7 +108,7 @@ class StoredBlocks:
 
         Raises StoreError, or BlockError if the checkpoint has a different number of shards.
         """
-        manifest = Catalog(self._location).read(at)
+        manifest = CheckpointCatalog(self._location).read(at)
         if len(manifest.shards) != shards:
             raise BlockError(
                 f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), not {shards}"
@@ -135,9 +135,9 @@ class StoredBlocks:
         """Return the newest checkpoint if it belongs to this model. The result is cached briefly."""
         with self._looking:
             now_s = self._clock.monotonic_s()
-            if damaged or self._looked_s is None or now_s - self._looked_s >= self._look_every_s:
-                self._newest = self._catalog.newest_whole(damaged)
-                self._looked_s = now_s
+            if damaged or self._polled_s is None or now_s - self._polled_s >= self._poll_every_s:
+                self._newest = self._catalog.newest_intact(damaged)
+                self._polled_s = now_s
             found = self._newest
         return None if found is None or found.model != self._model else found
 

@@ -26,7 +26,7 @@ _MOVED_TRIES = 25
 _BREATH_S = 0.01
 
 
-class Watch:
+class BlockPrefetcher:
     """A thread that prefetches one shard's blocks, one response ahead of the reader.
 
     read: Reads the source, like BlockSource.read.
@@ -116,28 +116,28 @@ class Watch:
                 blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
                 failures, self._fault = 0, None
-                news = self._note(after, [], error)
+                news = self._record(after, [], error)
             except NotLeadingError as error:
                 failures += 1
                 news = False
                 if failures > _MOVED_TRIES:
-                    self._note_fault(error, failures)
+                    self._record_fault(error, failures)
                 self._on_moved()
                 self._pause(_delay_s(failures))
             except Exception as error:  # noqa: BLE001  # a watch outlives whatever its source does
                 failures += 1
                 news = False
-                self._note_fault(error, failures)
+                self._record_fault(error, failures)
                 self._pause(_delay_s(failures))
             else:
                 failures, self._fault = 0, None
-                news = self._note(after, blocks, None)
+                news = self._record(after, blocks, None)
                 if not blocks:
                     self._pause(_BREATH_S)
             if news:
                 self._on_news()
 
-    def _note(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
+    def _record(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
         """Store a response unless the cursor has moved. Return whether the reader should be notified."""
         with self._changed:
             if self._stopped or after != self._end:
@@ -148,7 +148,7 @@ class Watch:
                 self._end = blocks[-1].cursor
             return bool(blocks) or no_way_on is not None
 
-    def _note_fault(self, error: Exception, failures: int) -> None:
+    def _record_fault(self, error: Exception, failures: int) -> None:
         if self._stopped:
             return
         fault = f"{type(error).__name__}: {error}"

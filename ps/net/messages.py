@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
 from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.alignment import Membership, Report, State, Window
-from trilith.ps.faults import error_of, facts_of
+from trilith.ps.grpc_errors import error_of, facts_of
 from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net.selection import Selection
-from trilith.ps.net.wire import F32, U32, U64, Kind, Message, little, seal_message
+from trilith.ps.net.wire import F32, U32, U64, Message, MessageKind, little, seal_message
 from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
 
@@ -34,7 +34,7 @@ _MOST_TICK = 1 << 62
 _MAX_TICKS = 32
 
 
-class Asked(NamedTuple):
+class TargetShard(NamedTuple):
     """The shard that a request addresses, and the total number of shards.
 
     generation: The leader's expected generation for leader-only calls, or None for any.
@@ -45,7 +45,7 @@ class Asked(NamedTuple):
     generation: int | None = None
 
 
-def pull_request(asked: Asked, fids: Mapping[str, arrays.U64], *, dense: bool) -> bytes:
+def pull_request(requested: TargetShard, fids: Mapping[str, arrays.U64], *, dense: bool) -> bytes:
     """Encode a pull request for uint64[n] fids by table. Raises ShapeError."""
     arrays = []
     for table, wanted in fids.items():
@@ -55,22 +55,22 @@ def pull_request(asked: Asked, fids: Mapping[str, arrays.U64], *, dense: bool) -
             )
         arrays.append(little(wanted, U64, f"fids of table {table!r}"))
     tables = [[table, wanted.size] for table, wanted in fids.items()]
-    return seal_message(Kind.PULL, [*asked, tables, dense], arrays)
+    return seal_message(MessageKind.PULL, [*requested, tables, dense], arrays)
 
 
-def read_pull_request(data: bytes) -> tuple[Asked, dict[str, arrays.U64], bool]:
-    message = Message(data, Kind.PULL)
+def read_pull_request(data: bytes) -> tuple[TargetShard, dict[str, arrays.U64], bool]:
+    message = Message(data, MessageKind.PULL)
     with message.reading(5) as head:
-        asked = _asked(head)
+        requested = _requested(head)
         fids: dict[str, arrays.U64] = {}
         for entry in head.entries("tables", 2):
             table = _new_name(entry, fids)
             fids[table] = message.array(U64, entry.integer())
         dense = head.flag()
-    return asked, fids, dense
+    return requested, fids, dense
 
 
-def pulled_answer(pulled: Pulled) -> bytes:
+def pulled_response(pulled: Pulled) -> bytes:
     """Encode the response to a pull. Raises ShapeError."""
     tables, dense, arrays = [], [], []
     for table, rows in pulled.rows.items():
@@ -83,11 +83,11 @@ def pulled_answer(pulled: Pulled) -> bytes:
     for name, value in pulled.dense.items():
         dense.append([name, list(value.shape)])
         arrays.append(little(value, F32, f"dense variable {name!r}"))
-    return seal_message(Kind.PULLED, [tables, dense, pulled.versions], arrays)
+    return seal_message(MessageKind.PULLED, [tables, dense, pulled.versions], arrays)
 
 
-def read_pulled_answer(data: bytes) -> Pulled:
-    message = _answer(data, Kind.PULLED)
+def read_pulled_response(data: bytes) -> Pulled:
+    message = _respond(data, MessageKind.PULLED)
     with message.reading(3) as head:
         rows: dict[str, arrays.F32] = {}
         for entry in head.entries("tables", 3):
@@ -97,7 +97,7 @@ def read_pulled_answer(data: bytes) -> Pulled:
         return Pulled(rows, dense, tuple(versions.integer() for _ in range(versions.length)))
 
 
-def push_request(asked: Asked, push: Push) -> bytes:
+def push_request(requested: TargetShard, push: Push) -> bytes:
     """Encode a push request. Raises ShapeError if its arrays are inconsistent."""
     tables, dense, arrays = [], [], []
     for table, part in push.rows.items():
@@ -127,7 +127,7 @@ def push_request(asked: Asked, push: Push) -> bytes:
             little(update.rows, F32, f"state update of table {table!r}"),
         ]
     head = [
-        *asked,
+        *requested,
         [[span.partition, span.begin, span.end] for span in push.spans],
         push.event_ts_us,
         push.ingest_us,
@@ -137,13 +137,13 @@ def push_request(asked: Asked, push: Push) -> bytes:
         push.origin and [push.origin.versions[0], push.origin.weight, push.origin.fields],
         [[table, *update.rows.shape] for table, update in push.state.items()],
     ]
-    return seal_message(Kind.PUSH, head, arrays)
+    return seal_message(MessageKind.PUSH, head, arrays)
 
 
-def read_push_request(data: bytes) -> tuple[Asked, Push]:
-    message = Message(data, Kind.PUSH)
+def read_push_request(data: bytes) -> tuple[TargetShard, Push]:
+    message = Message(data, MessageKind.PUSH)
     with message.reading(11) as head:
-        asked = _asked(head)
+        requested = _requested(head)
         spans = tuple(
             Span(at.text(), at.integer(), at.integer()) for at in head.entries("spans", 3)
         )
@@ -165,58 +165,60 @@ def read_push_request(data: bytes) -> tuple[Asked, Push]:
         for entry in head.entries("state tables", 3):
             table, n, width = _new_name(entry, state), entry.integer(), entry.integer()
             state[table] = StateUpdate(message.array(U64, n), message.array(F32, n, width))
-        return asked, Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, state)
+        return requested, Push(
+            spans, event_ts_us, ingest_us, generation, rows, dense, origin, state
+        )
 
 
-def receipt_answer(receipt: PushReceipt) -> bytes:
-    fields = [receipt.applied, receipt.rows_created, receipt.rows_refused]
-    return seal_message(Kind.RECEIPT, fields)
+def receipt_response(receipt: PushReceipt) -> bytes:
+    fields = [receipt.applied, receipt.rows_created, receipt.rows_rejected]
+    return seal_message(MessageKind.RECEIPT, fields)
 
 
-def read_receipt_answer(data: bytes) -> PushReceipt:
-    with _answer(data, Kind.RECEIPT).reading(3) as head:
+def read_receipt_response(data: bytes) -> PushReceipt:
+    with _respond(data, MessageKind.RECEIPT).reading(3) as head:
         return PushReceipt(head.flag(), head.integer(), head.integer())
 
 
-def fence_request(asked: Asked, owners: Mapping[str, int]) -> bytes:
+def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
     """Encode a fence request with the generation of each partition's owner."""
-    return seal_message(Kind.FENCE, [*asked, sorted(owners.items())])
+    return seal_message(MessageKind.FENCE, [*requested, sorted(owners.items())])
 
 
-def read_fence_request(data: bytes) -> tuple[Asked, dict[str, int]]:
-    with Message(data, Kind.FENCE).reading(4) as head:
-        return _asked(head), _numbers(head, "owners")
+def read_fence_request(data: bytes) -> tuple[TargetShard, dict[str, int]]:
+    with Message(data, MessageKind.FENCE).reading(4) as head:
+        return _requested(head), _numbers(head, "owners")
 
 
-def fenced_answer() -> bytes:
-    return seal_message(Kind.FENCED, [])
+def fenced_response() -> bytes:
+    return seal_message(MessageKind.FENCED, [])
 
 
-def read_fenced_answer(data: bytes) -> None:
-    with _answer(data, Kind.FENCED).reading(0):
+def read_fenced_response(data: bytes) -> None:
+    with _respond(data, MessageKind.FENCED).reading(0):
         pass
 
 
-def positions_request(asked: Asked) -> bytes:
-    return seal_message(Kind.POSITIONS, [*asked])
+def positions_request(requested: TargetShard) -> bytes:
+    return seal_message(MessageKind.POSITIONS, [*requested])
 
 
-def read_positions_request(data: bytes) -> Asked:
-    with Message(data, Kind.POSITIONS).reading(3) as head:
-        return _asked(head)
+def read_positions_request(data: bytes) -> TargetShard:
+    with Message(data, MessageKind.POSITIONS).reading(3) as head:
+        return _requested(head)
 
 
-def positions_answer(positions: Positions) -> bytes:
+def positions_response(positions: Positions) -> bytes:
     """Encode the first unapplied offset of each partition."""
-    return seal_message(Kind.REACHED, [sorted(positions.items())])
+    return seal_message(MessageKind.REACHED, [sorted(positions.items())])
 
 
-def read_positions_answer(data: bytes) -> Positions:
-    with _answer(data, Kind.REACHED).reading(1) as head:
+def read_positions_response(data: bytes) -> Positions:
+    with _respond(data, MessageKind.REACHED).reading(1) as head:
         return _numbers(head, "positions")
 
 
-def align_request(asked: Asked, report: Report, wait_ms: int) -> bytes:
+def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
     """Encode a worker's report, and how long it waits for a window."""
     member = report.membership
     joins = member and [
@@ -228,12 +230,12 @@ def align_request(asked: Asked, report: Report, wait_ms: int) -> bytes:
         int(member.timeout_s * 1_000),
     ]
     state = [report.state, report.ticks, report.fits_until, report.is_live]
-    return seal_message(Kind.ALIGN, [*asked, *report.reader, *state, joins, wait_ms])
+    return seal_message(MessageKind.ALIGN, [*requested, *report.reader, *state, joins, wait_ms])
 
 
-def read_align_request(data: bytes) -> tuple[Asked, Report, int]:
-    with Message(data, Kind.ALIGN).reading(11) as head:
-        asked, reader, state = _asked(head), (head.integer(), head.text()), head.text()
+def read_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
+    with Message(data, MessageKind.ALIGN).reading(11) as head:
+        requested, reader, state = _requested(head), (head.integer(), head.text()), head.text()
         listed = head.inner("ticks")
         ticks = tuple(listed.integer(most=_MOST_TICK) for _ in range(listed.length))
         if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
@@ -242,16 +244,16 @@ def read_align_request(data: bytes) -> tuple[Asked, Report, int]:
         member = head.optional_inner("membership")
         joins = None if member is None else _membership(member)
         report = Report(reader, cast("State", state), ticks, fits_until, is_live, joins)
-        return asked, report, head.integer()
+        return requested, report, head.integer()
 
 
-def window_answer(window: Window | None) -> bytes:
+def window_response(window: Window | None) -> bytes:
     """Encode a window, or None if the worker must send its report again."""
-    return seal_message(Kind.WINDOW, [window and astuple(window)])
+    return seal_message(MessageKind.WINDOW, [window and astuple(window)])
 
 
-def read_window_answer(data: bytes) -> Window | None:
-    with _answer(data, Kind.WINDOW).reading(1) as head:
+def read_window_response(data: bytes) -> Window | None:
+    with _respond(data, MessageKind.WINDOW).reading(1) as head:
         one = head.optional_inner("window")
         if one is None:
             return None
@@ -259,65 +261,71 @@ def read_window_answer(data: bytes) -> Window | None:
 
 
 def read_request(
-    asked: Asked, after: Cursor, wait_ms: int, selection: Selection | None = None
+    requested: TargetShard, after: Cursor, wait_ms: int, selection: Selection | None = None
 ) -> bytes:
     """Encode a request for the blocks after a cursor. Without a selection, whole blocks are sent."""
-    head = [*asked, list(after), wait_ms]
+    head = [*requested, list(after), wait_ms]
     if selection is None:
-        return seal_message(Kind.READ, head)
-    return seal_message(Kind.READ_SELECTED, [*head, selection.tables, selection.buckets])
+        return seal_message(MessageKind.READ, head)
+    return seal_message(MessageKind.READ_SELECTED, [*head, selection.tables, selection.buckets])
 
 
-def read_read_request(data: bytes) -> tuple[Asked, Cursor, int, Selection | None]:
-    message = Message(data, Kind.READ, Kind.READ_SELECTED)
-    selects = message.kind is Kind.READ_SELECTED
+def read_read_request(data: bytes) -> tuple[TargetShard, Cursor, int, Selection | None]:
+    message = Message(data, MessageKind.READ, MessageKind.READ_SELECTED)
+    selects = message.kind is MessageKind.READ_SELECTED
     with message.reading(7 if selects else 5) as head:
-        asked, after, wait_ms = _asked(head), head.inner("cursor", 2).cursor(), head.integer()
-        return asked, after, wait_ms, _selection(head) if selects else None
+        requested, after, wait_ms = (
+            _requested(head),
+            head.inner("cursor", 2).cursor(),
+            head.integer(),
+        )
+        return requested, after, wait_ms, _selection(head) if selects else None
 
 
-def base_request(asked: Asked, selection: Selection | None = None) -> bytes:
+def base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:
     """Encode a request for a base block, or for its selected part."""
     if selection is None:
-        return seal_message(Kind.BASE, [*asked])
-    return seal_message(Kind.BASE_SELECTED, [*asked, selection.tables, selection.buckets])
+        return seal_message(MessageKind.BASE, [*requested])
+    return seal_message(
+        MessageKind.BASE_SELECTED, [*requested, selection.tables, selection.buckets]
+    )
 
 
-def read_base_request(data: bytes) -> tuple[Asked, Selection | None]:
-    message = Message(data, Kind.BASE, Kind.BASE_SELECTED)
-    selects = message.kind is Kind.BASE_SELECTED
+def read_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
+    message = Message(data, MessageKind.BASE, MessageKind.BASE_SELECTED)
+    selects = message.kind is MessageKind.BASE_SELECTED
     with message.reading(5 if selects else 3) as head:
-        return _asked(head), _selection(head) if selects else None
+        return _requested(head), _selection(head) if selects else None
 
 
-def block_answer(n_bytes: int) -> bytes:
+def block_response(n_bytes: int) -> bytes:
     """Encode the announcement of a block of n_bytes, which follows in pieces (ps.block.codec)."""
-    return seal_message(Kind.BLOCK, [n_bytes])
+    return seal_message(MessageKind.BLOCK, [n_bytes])
 
 
-def read_block_answer(data: bytes) -> int:
-    with _answer(data, Kind.BLOCK).reading(1) as head:
+def read_block_response(data: bytes) -> int:
+    with _respond(data, MessageKind.BLOCK).reading(1) as head:
         return head.integer()
 
 
-def refusal(error: PsError) -> bytes:
+def rejection(error: PsError) -> bytes:
     """Encode an error, which can replace any response."""
     kind, facts = facts_of(error)
-    return seal_message(Kind.REFUSAL, [kind, str(error), facts])
+    return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
 
 
-def _answer(data: bytes, kind: Kind) -> Message:
+def _respond(data: bytes, kind: MessageKind) -> Message:
     """Parse a response, or raise the error that was sent instead."""
-    message = Message(data, kind, Kind.REFUSAL)
-    if message.kind is not Kind.REFUSAL:
+    message = Message(data, kind, MessageKind.REJECTION)
+    if message.kind is not MessageKind.REJECTION:
         return message
     with message.reading(3) as head:
         error = error_of(head.text(), head.text(), head.octets())
     raise error
 
 
-def _asked(head: Fields) -> Asked:
-    return Asked(head.integer(), head.integer(least=1), head.optional_integer())
+def _requested(head: Fields) -> TargetShard:
+    return TargetShard(head.integer(), head.integer(least=1), head.optional_integer())
 
 
 def _selection(head: Fields) -> Selection:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.errors import CorruptMessageError, PsError
-from trilith.ps.net.messages import read_receipt_answer
+from trilith.ps.net.messages import read_receipt_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import PushReceipt
 
 
-class PushUnderWay:
+class PendingPush:
     """An in-flight push."""
 
     def __init__(self, stream: PushStream, receipt: Future[PushReceipt], deadline_s: float) -> None:
@@ -55,21 +55,21 @@ class PushStream:
         self._heard = heard
         self._clock = clock
         self._changing = threading.Lock()
-        self._under_way: deque[Future[PushReceipt]] = deque()
+        self._in_flight: deque[Future[PushReceipt]] = deque()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
         self._over = False
         self._call = open_stream(iter(self._requests.get, None))
         threading.Thread(target=self._collect, name="receipts", daemon=True).start()
 
-    def begin(self, request: bytes, deadline_s: float) -> PushUnderWay | None:
+    def begin(self, request: bytes, deadline_s: float) -> PendingPush | None:
         """Send a push with a deadline on the monotonic clock. Return None if the stream has ended."""
         receipt: Future[PushReceipt] = Future()
         with self._changing:
             if self._over:
                 return None
-            self._under_way.append(receipt)
+            self._in_flight.append(receipt)
             self._requests.put(request)
-        return PushUnderWay(self, receipt, deadline_s)
+        return PendingPush(self, receipt, deadline_s)
 
     def wait_for(self, receipt: Future[PushReceipt], deadline_s: float) -> PushReceipt:
         """Wait for a receipt. A timeout ends the whole stream."""
@@ -85,8 +85,8 @@ class PushStream:
             if self._over:
                 return
             self._over = True
-            left = list(self._under_way)
-            self._under_way.clear()
+            left = list(self._in_flight)
+            self._in_flight.clear()
         for receipt in left:
             receipt.set_exception(error)
         self._requests.put(None)
@@ -95,9 +95,9 @@ class PushStream:
     def _collect(self) -> None:
         """Receive receipts until the stream ends. This runs in its own thread."""
         try:
-            for answer in self._call:
+            for respond in self._call:
                 self._heard()
-                self._settle(answer)
+                self._settle(respond)
         except grpc.RpcError as error:
             self.end(self._named(error))
         except PsError as error:
@@ -107,13 +107,13 @@ class PushStream:
                 CorruptMessageError("the shard closed the push stream without reporting an error")
             )
 
-    def _settle(self, answer: bytes) -> None:
+    def _settle(self, respond: bytes) -> None:
         """Complete the oldest pending push. If it was rejected, raise the error and leave it pending."""
-        receipt = read_receipt_answer(answer)
+        receipt = read_receipt_response(respond)
         with self._changing:
-            if not self._under_way:
+            if not self._in_flight:
                 if self._over:
                     return
                 raise CorruptMessageError("the shard sent a receipt although no push was pending")
-            oldest = self._under_way.popleft()
+            oldest = self._in_flight.popleft()
         oldest.set_result(receipt)

@@ -23,7 +23,7 @@ from trilith.ps.block.codec import decode_block
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import Pulled
 from trilith.ps.net import connection, messages
-from trilith.ps.net.messages import Asked
+from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.pushes import PushStream
 from trilith.ps.table.arrays import for_kernel
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Push, PushReceipt
-    from trilith.ps.net.pushes import PushUnderWay
+    from trilith.ps.net.pushes import PendingPush
     from trilith.ps.net.selection import Selection
     from trilith.ps.stream import Positions
 
@@ -73,7 +73,7 @@ class RemoteShard:
         self.address = address
         self.shard = shard
         self._where = f"shard {shard} at {address}"
-        self._asked = Asked(shard, shards, generation)
+        self._requested = TargetShard(shard, shards, generation)
         self._clock = clock
         self._deadline_s = deadline_s
         self._unavailable = False
@@ -105,12 +105,12 @@ class RemoteShard:
     def push(self, push: Push) -> PushReceipt:
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PullUnderWay:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PendingPull:
         """Start a pull. Any number of pulls may be in flight."""
-        request = messages.pull_request(self._asked, fids, dense=dense)
-        return _PullUnderWay(self, self._begin(self._pull, request))
+        request = messages.pull_request(self._requested, fids, dense=dense)
+        return _PendingPull(self, self._begin(self._pull, request))
 
-    def begin_push(self, push: Push) -> PushUnderWay:
+    def begin_push(self, push: Push) -> PendingPush:
         """Start a push. Its arrays may be reused once this returns, and the caller limits in-flight pushes.
 
         Invalid gradients are rejected here, so that they do not fail the pushes that follow on the stream.
@@ -119,30 +119,30 @@ class RemoteShard:
             check_gradient(f"table {table!r}", part.grads)
         for name, grad in push.dense.items():
             check_gradient(f"dense variable {name!r}", grad)
-        request = messages.push_request(self._asked, push)
+        request = messages.push_request(self._requested, push)
         deadline_s = self._clock.monotonic_s() + self._deadline_s
         with self._changing:
-            under_way = None if self._pushes is None else self._pushes.begin(request, deadline_s)
-            while under_way is None:
+            in_flight = None if self._pushes is None else self._pushes.begin(request, deadline_s)
+            while in_flight is None:
                 if self._closed:
                     raise self._gone("this handle was closed")
                 self._pushes = PushStream(
-                    self._open_pushes, self._named, self._answered, self._clock
+                    self._open_pushes, self._named, self._responded, self._clock
                 )
-                under_way = self._pushes.begin(request, deadline_s)
-        return under_way
+                in_flight = self._pushes.begin(request, deadline_s)
+        return in_flight
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        request = messages.fence_request(self._asked, owners)
-        messages.read_fenced_answer(self.collect(self._begin(self._fence, request)))
+        request = messages.fence_request(self._requested, owners)
+        messages.read_fenced_response(self.collect(self._begin(self._fence, request)))
 
     def positions(self) -> Positions:
-        request = messages.positions_request(self._asked)
-        return messages.read_positions_answer(self.collect(self._begin(self._positions, request)))
+        request = messages.positions_request(self._requested)
+        return messages.read_positions_response(self.collect(self._begin(self._positions, request)))
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        request = messages.align_request(self._asked, report, int(wait_s * 1_000))
-        return messages.read_window_answer(self.collect(self._begin(self._align, request)))
+        request = messages.align_request(self._requested, report, int(wait_s * 1_000))
+        return messages.read_window_response(self.collect(self._begin(self._align, request)))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Return the blocks after a cursor, or their selected parts, waiting up to wait_s for the first.
@@ -150,12 +150,12 @@ class RemoteShard:
         Raises CorruptBlockError, or BlockGapError or ForeignBlockError if the reader must restart from
         base().
         """
-        request = messages.read_request(self._asked, after, int(wait_s * 1_000), selection)
+        request = messages.read_request(self._requested, after, int(wait_s * 1_000), selection)
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
 
     def base(self, selection: Selection | None = None) -> Block:
         """Return the full state as of a sealed epoch, or its selected part. Raises CorruptBlockError."""
-        request = messages.base_request(self._asked, selection)
+        request = messages.base_request(self._requested, selection)
         blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
         if len(blocks) != 1:
             raise CorruptMessageError(
@@ -175,13 +175,13 @@ class RemoteShard:
     def collect(self, call: Any) -> bytes:
         """Wait for an in-flight call and return its response bytes."""
         try:
-            answer: bytes = call.result()
+            respond: bytes = call.result()
         except grpc.RpcError as error:
             raise self._named(error) from error
         except grpc.FutureCancelledError as error:
             raise self._gone("this handle was closed") from error
-        self._answered()
-        return answer
+        self._responded()
+        return respond
 
     def _begin(self, method: Any, request: bytes) -> Any:
         try:
@@ -202,12 +202,12 @@ class RemoteShard:
             raise self._gone("this handle was closed") from error
         try:
             for announced in frames:
-                yield self._block(messages.read_block_answer(announced), frames)
+                yield self._block(messages.read_block_response(announced), frames)
         except grpc.RpcError as error:
             raise self._named(error, deadline_s) from error
         finally:
             frames.cancel()
-        self._answered()
+        self._responded()
 
     def _block(self, n_bytes: int, frames: Iterator[bytes]) -> Block:
         try:
@@ -246,7 +246,7 @@ class RemoteShard:
             return self._gone(f"no response within {deadline_s:g} s")
         return self._gone(f"{code.name.lower()}: {call.details()}")
 
-    def _answered(self) -> None:
+    def _responded(self) -> None:
         self._unavailable = False
 
     def _gone(self, why: str) -> ShardUnavailableError:
@@ -255,7 +255,7 @@ class RemoteShard:
 
 
 @dataclass(frozen=True, slots=True)
-class _PullUnderWay:
+class _PendingPull:
     """An in-flight pull."""
 
     remote: RemoteShard
@@ -263,7 +263,7 @@ class _PullUnderWay:
 
     def result(self) -> Pulled:
         """Wait for the rows. The caller owns the arrays and may modify them."""
-        pulled = messages.read_pulled_answer(self.remote.collect(self.call))
+        pulled = messages.read_pulled_response(self.remote.collect(self.call))
         return Pulled(
             {table: for_kernel(rows) for table, rows in pulled.rows.items()},
             {name: for_kernel(value) for name, value in pulled.dense.items()},

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from trilith.base.errors import PsError, ShardFaultError
-from trilith.base.rpc.metadata import said_token
+from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
 from trilith.ps.net.selection import SelectionCache
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Block
     from trilith.ps.net.data import Call, ShardData
-    from trilith.ps.net.messages import Asked
+    from trilith.ps.net.messages import TargetShard
     from trilith.ps.net.selection import Selection
 
 logger = logging.getLogger(__name__)
@@ -57,13 +57,13 @@ class DataService:
         )
 
     def _unary(
-        self, answer: Callable[[bytes, grpc.ServicerContext], bytes]
+        self, respond: Callable[[bytes, grpc.ServicerContext], bytes]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Wrap a unary handler as a streaming one, so that the token is checked before the body is read."""
 
         def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
             self._admit(context)
-            return answer(next(requests, b""), context)
+            return respond(next(requests, b""), context)
 
         return grpc.stream_unary_rpc_method_handler(admitted)
 
@@ -82,72 +82,72 @@ class DataService:
         """Return the requested rows and, optionally, the dense variables."""
 
         def work() -> bytes:
-            asked, fids, dense = messages.read_pull_request(request)
-            self._check(asked, "pull")
-            return messages.pulled_answer(self._data.pull(fids, dense=dense))
+            requested, fids, dense = messages.read_pull_request(request)
+            self._check(requested, "pull")
+            return messages.pulled_response(self._data.pull(fids, dense=dense))
 
         del context
-        return _answer("pull", work)
+        return _respond("pull", work)
 
     def push(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         """Apply pushes in the order sent, and stop at the first that is rejected."""
         self._admit(context)
         for request in requests:
             try:
-                asked, push = messages.read_push_request(request)
-                self._check(asked, "push")
-                answer = messages.receipt_answer(self._data.push(push))
+                requested, push = messages.read_push_request(request)
+                self._check(requested, "push")
+                respond = messages.receipt_response(self._data.push(push))
             except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                yield _refusal("push", error)
+                yield _rejection("push", error)
                 return
-            yield answer
+            yield respond
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Reject future pushes from former owners of the given partitions."""
 
         def work() -> bytes:
-            asked, owners = messages.read_fence_request(request)
-            self._check(asked, "fence")
+            requested, owners = messages.read_fence_request(request)
+            self._check(requested, "fence")
             self._data.fence(owners)
-            return messages.fenced_answer()
+            return messages.fenced_response()
 
         del context
-        return _answer("fence", work)
+        return _respond("fence", work)
 
     def positions(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Return the shard's stream positions."""
 
         def work() -> bytes:
             self._check(messages.read_positions_request(request), "positions")
-            return messages.positions_answer(self._data.positions())
+            return messages.positions_response(self._data.positions())
 
         del context
-        return _answer("positions", work)
+        return _respond("positions", work)
 
     def align(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Return a worker's event-time window, waiting for it as long as requested."""
 
         def work() -> bytes:
-            asked, report, wait_ms = messages.read_align_request(request)
-            self._check(asked, "align")
+            requested, report, wait_ms = messages.read_align_request(request)
+            self._check(requested, "align")
             wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
-            return messages.window_answer(self._data.align(report, wait_s))
+            return messages.window_response(self._data.align(report, wait_s))
 
         del context
-        return _answer("align", work)
+        return _respond("align", work)
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """Stream the blocks after a cursor, waiting for the first as long as requested."""
         try:
-            asked, after, wait_ms, selection = messages.read_read_request(request)
-            self._check(asked, "read")
+            requested, after, wait_ms, selection = messages.read_read_request(request)
+            self._check(requested, "read")
             left_s = min(wait_ms / 1_000, _LONGEST_READ_S)
             blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
             while not blocks and left_s > _LONGEST_WAIT_S and context.is_active():
                 left_s -= _LONGEST_WAIT_S
                 blocks = self._data.read(after, min(left_s, _LONGEST_WAIT_S))
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-            yield _refusal("read", error)
+            yield _rejection("read", error)
             return
         for block in blocks:
             yield from self._pieces("read", block, selection)
@@ -155,11 +155,11 @@ class DataService:
     def base(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         del context
         try:
-            asked, selection = messages.read_base_request(request)
-            self._check(asked, "base")
+            requested, selection = messages.read_base_request(request)
+            self._check(requested, "base")
             block = self._data.base()
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-            yield _refusal("base", error)
+            yield _rejection("base", error)
             return
         yield from self._pieces("base", block, selection)
 
@@ -168,26 +168,26 @@ class DataService:
         try:
             parts = self._selections.encoded(block, selection)
         except PsError as error:
-            yield _refusal(call, error)
+            yield _rejection(call, error)
             return
-        yield messages.block_answer(sum(map(len, parts)))
+        yield messages.block_response(sum(map(len, parts)))
         yield from _regrouped(parts)
 
-    def _check(self, asked: Asked, call: Call) -> None:
-        self._data.check(asked.shard, asked.shards, call, asked.generation)
+    def _check(self, requested: TargetShard, call: Call) -> None:
+        self._data.check(requested.shard, requested.shards, call, requested.generation)
 
     def _admit(self, context: grpc.ServicerContext) -> None:
         """Abort a call that lacks the right token. The comparison takes constant time."""
-        said = said_token(context.invocation_metadata())
+        said = bearer_token(context.invocation_metadata())
         if not hmac.compare_digest(said, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
 
 
-def _answer(call: Call, work: Callable[[], bytes]) -> bytes:
+def _respond(call: Call, work: Callable[[], bytes]) -> bytes:
     try:
         return work()
     except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-        return _refusal(call, error)
+        return _rejection(call, error)
 
 
 def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
@@ -205,9 +205,9 @@ def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
         yield b"".join(held)
 
 
-def _refusal(call: Call, error: Exception) -> bytes:
+def _rejection(call: Call, error: Exception) -> bytes:
     if isinstance(error, PsError):
         logger.info("%s rejected: %s", call, error)
-        return messages.refusal(error)
+        return messages.rejection(error)
     logger.error("%s failed", call, exc_info=error)
-    return messages.refusal(ShardFaultError(call, f"{type(error).__name__}: {error}"))
+    return messages.rejection(ShardFaultError(call, f"{type(error).__name__}: {error}"))

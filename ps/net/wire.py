@@ -37,7 +37,7 @@ _ALIGNMENT = 8
 _BYTE = np.dtype("u1")
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     """The type of a data service message. The numbers are part of the wire format."""
 
     PULL = 1
@@ -55,11 +55,11 @@ class Kind(IntEnum):
     REACHED = 20
     BLOCK = 21
     WINDOW = 22
-    REFUSAL = 32
+    REJECTION = 32
 
 
 def seal_message(
-    kind: Kind, head: Sequence[object], arrays: Sequence[npt.NDArray[Any]] = ()
+    kind: MessageKind, head: Sequence[object], arrays: Sequence[npt.NDArray[Any]] = ()
 ) -> bytes:
     """Serialize a message. The arrays must be C-contiguous and little-endian (see little()).
 
@@ -97,7 +97,7 @@ class Message:
     Raises CorruptMessageError if the bytes are invalid or the message is of an unexpected kind.
     """
 
-    def __init__(self, data: bytes | memoryview, *expected: Kind) -> None:
+    def __init__(self, data: bytes | memoryview, *expected: MessageKind) -> None:
         """Verify and parse `data`, which must not change afterward because arrays are views of it."""
         view = memoryview(data).toreadonly()
         head_bytes, body_bytes, kind = _prelude(view)
@@ -114,7 +114,7 @@ class Message:
         if kind not in expected:
             names = " or ".join(one.name.lower() for one in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
-        self.kind = Kind(kind)
+        self.kind = MessageKind(kind)
         self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
         self._body = view[body_at : body_at + body_bytes]
         self._at = 0

@@ -83,8 +83,8 @@ class Kalman(Optimizer):
         `redundancy` inflates it. Dividing by the factor's root gives the coverage in docs/guides/ranking.md#exploration.
         """
         first, counted_twice = self.hyper()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
-        told = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first
-        evidence: F32 = np.maximum(told, 0) / np.sqrt(counted_twice)
+        reported = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first
+        evidence: F32 = np.maximum(reported, 0) / np.sqrt(counted_twice)
         return evidence
 
     def prior_variance(self, fields: int) -> float:

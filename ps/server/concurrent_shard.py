@@ -35,15 +35,15 @@ _FIRST_TURN_BYTES = 32 << 20
 # In addition to its floats, copying a row costs as much as a cache line and its key.
 _ROW_BYTES, _FLOAT_BYTES = 76, 4
 _ALL_ROWS = 1 << 62
-# If another call holds the lock longer than this, glance() returns the previous status.
-_GLANCE_S = 0.02
+# If another call holds the lock longer than this, poll() returns the previous status.
+_POLL_S = 0.02
 # A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to
 # standbys.
 _ROLLBACK = "@rollback"
 
 
 @dataclass(frozen=True, slots=True)
-class ShardGlance:
+class RecentShardStatus:
     """A recent snapshot of a shard's cursor, positions and status."""
 
     cursor: Cursor
@@ -77,7 +77,7 @@ class ConcurrentShard:
         self.spec = shard.spec
         self.shards = shards
         self.log = BlockLog(limits.log_bytes, limits.log_blocks)
-        begin = SealedBlock(shard.standing(), _rows(shard))
+        begin = SealedBlock(shard.current_header(), _rows(shard))
         self.uncommitted = UncommittedBlocks(begin, limits.unsaved_bytes, limits.unsaved_blocks)
         self.saving = threading.Lock()
         self._where = where
@@ -96,7 +96,7 @@ class ConcurrentShard:
         self._gathered: Block | None = None
         # The cursors at which a reader may wait for the first block.
         self._before_log = {begin.block.cursor}
-        self._glance = _glance(shard, self._aligner)
+        self._poll = _poll(shard, self._aligner)
         floats = max((one.width + one.state_width for one in self.spec.tables), default=0)
         self._first_turn_rows = _FIRST_TURN_BYTES // (_ROW_BYTES + _FLOAT_BYTES * floats)
 
@@ -119,14 +119,14 @@ class ConcurrentShard:
     def number(self) -> int:
         return self.spec.shard
 
-    def glance(self) -> ShardGlance:
+    def poll(self) -> RecentShardStatus:
         """Return the current status, or the previous one if the shard is busy."""
-        if self._lock.acquire(_GLANCE_S):
+        if self._lock.acquire(_POLL_S):
             try:
-                self._glance = _glance(self._shard, self._aligner)
+                self._poll = _poll(self._shard, self._aligner)
             finally:
                 self._lock.release()
-        return self._glance
+        return self._poll
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
         """Call Shard.pull under the lock. Raises NotLeadingError unless this copy leads."""
@@ -240,7 +240,7 @@ class ConcurrentShard:
             self._finish()
             for table in self.spec.tables:
                 self._shard.table(table.name).prepare_seal()
-        self.thin_out()
+        self.merge_unsaved()
         return self.uncommitted.end
 
     def follow(self, block: Block, still: Callable[[], bool]) -> bool:
@@ -323,7 +323,7 @@ class ConcurrentShard:
                 return self._shard.count_overdue(now_s)
             return self._shard.expire(now_s, _ALL_ROWS)
 
-    def thin_out(self) -> None:
+    def merge_unsaved(self) -> None:
         """Merge the unsaved blocks if they exceed their limits."""
         if self.uncommitted.crowded():
             self.uncommitted.merge()
@@ -365,11 +365,11 @@ class ConcurrentShard:
                 f"generation {generation}; use a higher generation"
             )
 
-    def _must_lead(self, asked: str) -> None:
+    def _must_lead(self, requested: str) -> None:
         if not self._is_leading:
             raise NotLeadingError(
                 self._where,
-                asked,
+                requested,
                 f"it holds shard {self.number} of {self.shards} but is not the leader",
             )
 
@@ -378,11 +378,11 @@ def _rows(shard: Shard) -> dict[str, int]:
     return {table.name: len(shard.table(table.name)) for table in shard.spec.tables}
 
 
-def _glance(shard: Shard, aligner: SharedAligner) -> ShardGlance:
+def _poll(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
     spread_s, batches_behind = aligner.state()
     stats = shard.stats()
     positions = shard.positions()
-    return ShardGlance(
+    return RecentShardStatus(
         shard.cursor,
         positions,
         ShardStatus(

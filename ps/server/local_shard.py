@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.handle import Pending
+    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
@@ -46,10 +46,10 @@ class LocalShard:
     def push(self, push: Push) -> PushReceipt:
         return self._leader("push").push(push)
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         return Done(self._leader("pull").pull(fids, dense=dense))
 
-    def begin_push(self, push: Push) -> Pending[PushReceipt]:
+    def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         return Done(self._leader("push").push(push))
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
@@ -81,6 +81,6 @@ class LocalShard:
         self._is_closed = True
         self._server.wake_readers()
 
-    def _leader(self, asked: Call) -> ShardServer:
-        self._server.check(*self._of, asked, self._generation)
+    def _leader(self, requested: Call) -> ShardServer:
+        self._server.check(*self._of, requested, self._generation)
         return self._server

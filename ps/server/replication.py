@@ -127,7 +127,7 @@ class Replication:
         else:
             if saved is not None:
                 held.uncommitted.forget(saved)
-        held.thin_out()
+        held.merge_unsaved()
 
     def _begin(self, feed: BlockSource) -> None:
         """Rebuild the standby from the store or, if that fails or did not help, from the leader's base."""

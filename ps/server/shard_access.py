@@ -27,25 +27,28 @@ class ShardAccess:
     Calls raise NotLeadingError if the process holds no shard or has been closed.
     """
 
-    def __init__(self, seat: str, clock: Clock) -> None:
-        """Create an empty instance. `seat` names the process in error messages."""
-        self._seat = seat
+    def __init__(self, instance: str, clock: Clock) -> None:
+        """Create an empty instance. `instance` names the process in error messages."""
+        self._instance = instance
         self._clock = clock
         self._held: ConcurrentShard | None = None
         self._closed = False
 
-    def check(self, shard: int, shards: int, asked: Call, generation: int | None = None) -> None:
-        held = self._holding(asked)
+    def check(
+        self, shard: int, shards: int, requested: Call, generation: int | None = None
+    ) -> None:
+        held = self._holding(requested)
         if (held.number, held.shards) != (shard, shards):
             raise self._not_leading(
-                f"{asked} of shard {shard} of {shards}",
+                f"{requested} of shard {shard} of {shards}",
                 f"it holds shard {held.number} of {held.shards}",
             )
-        if asked in LEADERS_CALLS and not held.is_leading:
-            raise self._not_leading(asked, f"it does not lead shard {shard} of {shards}")
-        if asked in LEADERS_CALLS and generation not in (None, held.generation):
+        if requested in LEADERS_CALLS and not held.is_leading:
+            raise self._not_leading(requested, f"it does not lead shard {shard} of {shards}")
+        if requested in LEADERS_CALLS and generation not in (None, held.generation):
             raise self._not_leading(
-                f"{asked} at generation {generation}", f"it leads at generation {held.generation}"
+                f"{requested} at generation {generation}",
+                f"it leads at generation {held.generation}",
             )
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
@@ -87,13 +90,13 @@ class ShardAccess:
         """Export a base block. Pulls and pushes wait while it is copied."""
         return self._holding("a base snapshot").base(self._clock.now_us())
 
-    def _holding(self, asked: str) -> ConcurrentShard:
+    def _holding(self, requested: str) -> ConcurrentShard:
         held = self._held
         if held is None or self._closed:
             raise self._not_leading(
-                asked, "it is shutting down" if self._closed else "it holds no shard"
+                requested, "it is shutting down" if self._closed else "it holds no shard"
             )
         return held
 
-    def _not_leading(self, asked: str, holds: str) -> NotLeadingError:
-        return NotLeadingError(self._seat, asked, holds)
+    def _not_leading(self, requested: str, holds: str) -> NotLeadingError:
+        return NotLeadingError(self._instance, requested, holds)

@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.base.errors import NoCheckpointError
 from trilith.ps.shard import Shard
-from trilith.ps.store.catalog import Catalog
-from trilith.ps.store.history import all_fids, changed_between
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.changed_fids import all_fids, changed_between
 from trilith.ps.store.resume import Restorer
 
 if TYPE_CHECKING:
@@ -39,14 +39,14 @@ def restored_shard(
     if manifest is None:
         return Shard(spec)
     location = store()
-    restoring = Restorer(location, Catalog(location), _say, _MEMORY_BYTES)
+    restoring = Restorer(location, CheckpointCatalog(location), _notify, _MEMORY_BYTES)
     [shard] = restoring.restore(manifest, [spec], shards)
     return shard
 
 
 def newest_manifest(location: Location, shards: int) -> Manifest:
     """Return the newest intact checkpoint. Raises NoCheckpointError unless it has `shards` shards."""
-    manifest = Catalog(location).newest_whole()
+    manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or len(manifest.shards) != shards:
         raise NoCheckpointError(f"store {location.url} has no checkpoint with {shards} shard(s)")
     return manifest
@@ -77,7 +77,7 @@ def changed_in(
     """
     number, shards = restored.spec.shard, len(earlier.shards)
     if shards == len(later.shards):
-        manifests = Catalog(location).survey().manifests.values()
+        manifests = CheckpointCatalog(location).survey().manifests.values()
         # Rows stay on their shard unless the job is resharded, which breaks the chain.
         own = [_of_one(one, number) for one in manifests if len(one.shards) == shards]
         changed = changed_between(
@@ -98,5 +98,5 @@ def _of_one(manifest: Manifest, shard: int) -> Manifest:
     return replace(manifest, shards=(chain_of(manifest, shard),))
 
 
-def _say(message: str) -> None:
+def _notify(message: str) -> None:
     logger.info("%s", message)

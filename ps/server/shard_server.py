@@ -54,14 +54,14 @@ class ShardServer(ShardAccess):
     Role changes (restore, follow, lead, roll_back) run one at a time, in order of arrival. seal() and save()
     run concurrently with them, and hello() waits for none of these.
 
-    seat: Its name in messages. open_store: Opens the store on first use, or None if there is no store.
+    instance: Its name in messages. open_store: Opens the store on first use, or None if there is no store.
     prepare: Compiles a spec's kernels. connect: Connects to another server's data service.
     address: The address of its own data service, set once that is listening.
     """
 
     def __init__(
         self,
-        seat: str,
+        instance: str,
         *,
         open_store: Callable[[], Location] | None,
         connect: Connect,
@@ -70,9 +70,9 @@ class ShardServer(ShardAccess):
         limits: ShardServerLimits | None = None,
         prepare: Callable[[ShardSpec], None] = warm_up,
     ) -> None:
-        super().__init__(seat, clock)
+        super().__init__(instance, clock)
         self.address = ""
-        self._store = StoreOnDemand(open_store, seat)
+        self._store = StoreOnDemand(open_store, instance)
         self._connect = connect
         self._node = node
         self._limits = limits or ShardServerLimits()
@@ -85,12 +85,12 @@ class ShardServer(ShardAccess):
         self._replication: Replication | None = None
         self._followed: tuple[str, ShardSpec, int] | None = None
         self._rolled_back: tuple[int, RolledBack] | None = None
-        self._asked_to_seal_s = clock.monotonic_s()
+        self._requested_to_seal_s = clock.monotonic_s()
 
     def hello(self) -> ShardServerStatus:
         with self._changing:
             held, following = self._held, self._replication
-        glance = None if held is None else held.glance()
+        poll = None if held is None else held.poll()
         return ShardServerStatus(
             process=self.process,
             node=self._node,
@@ -100,11 +100,11 @@ class ShardServer(ShardAccess):
             fingerprint=self._fingerprint,
             shard=None if held is None else held.number,
             shards=None if held is None else held.shards,
-            cursor=None if glance is None else glance.cursor,
-            positions={} if glance is None else glance.positions,
-            status=None if glance is None else glance.status,
+            cursor=None if poll is None else poll.cursor,
+            positions={} if poll is None else poll.positions,
+            status=None if poll is None else poll.status,
             last_error=None if following is None else following.last_error,
-            rolled_back_at=0 if glance is None else glance.rolled_back_at,
+            rolled_back_at=0 if poll is None else poll.rolled_back_at,
         )
 
     def restore(
@@ -180,7 +180,7 @@ class ShardServer(ShardAccess):
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
         self._obey(term)
-        self._asked_to_seal_s = self._clock.monotonic_s()
+        self._requested_to_seal_s = self._clock.monotonic_s()
         return self._holding("sealing an epoch").seal(epoch, sealed_us)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
@@ -189,7 +189,7 @@ class ShardServer(ShardAccess):
         Raises NotLeadingError if the shard has just stepped down.
         """
         held = self._held
-        is_time = self._clock.monotonic_s() >= self._asked_to_seal_s + after_s
+        is_time = self._clock.monotonic_s() >= self._requested_to_seal_s + after_s
         if held is None or not held.is_leading or not is_time:
             return None
         return held.seal(None, self._clock.now_us())
@@ -269,7 +269,7 @@ class ShardServer(ShardAccess):
         )
         self._followed = (leader, spec, shards)
         self._replication = Replication(
-            self._seat,
+            self._instance,
             held if goes_on else None,
             lambda: self._connect(leader, spec.shard, shards),
             StandbyBootstrap(
@@ -305,7 +305,7 @@ class ShardServer(ShardAccess):
             before.close()
 
     def _hold(self, shard: Shard, shards: int) -> ConcurrentShard:
-        return ConcurrentShard(self._seat, shard, shards, self._limits)
+        return ConcurrentShard(self._instance, shard, shards, self._limits)
 
     def _changed(
         self, held: ConcurrentShard, manifest: Manifest, present: Manifest, restored: Shard
@@ -318,7 +318,7 @@ class ShardServer(ShardAccess):
     def _must_hold(self, to: str) -> ConcurrentShard:
         if self._held is None:
             raise SpecError(
-                f"{self._seat} cannot {to} because it holds no shard; restore one first"
+                f"{self._instance} cannot {to} because it holds no shard; restore one first"
             )
         return self._held
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from trilith.ps.server.shard_server import ShardServer
 
 # The allowed delay of a coordinator that is busy or being replaced.
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 
 
 class UnattendedEpochs:
@@ -32,8 +32,8 @@ class UnattendedEpochs:
         self._stopped.set()
 
     def _run(self) -> None:
-        after_s = self._every_s + _PATIENCE_S
-        while not self._stopped.wait(min(self._every_s, _PATIENCE_S)):
+        after_s = self._every_s + _TIMEOUT_S
+        while not self._stopped.wait(min(self._every_s, _TIMEOUT_S)):
             try:
                 self._server.seal_unattended(after_s)
             except NotLeadingError:

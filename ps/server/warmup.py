@@ -36,7 +36,7 @@ def _warm_up(spec: ShardSpec) -> None:
     fids = {table.name: _fids(table) for table in spec.tables}
     blocks = []
     for step in range(2):  # the first step creates rows, the second updates them
-        leader.push(_made_up(leader, step, fids))
+        leader.push(_synthetic(leader, step, fids))
         leader.pull(fids)
         leader.pull_dense()
         blocks.append(leader.seal(sealed_us=0))
@@ -53,7 +53,7 @@ def _fids(table: TableSpec) -> U64:
     return np.concatenate([identities + np.uint64(slot << _SLOT_BITS) for slot in slots])
 
 
-def _made_up(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
+def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     rows, state = {}, {}
     for table in shard.spec.tables:
         own = fids[table.name]

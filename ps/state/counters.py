@@ -1,6 +1,6 @@
 """Windowed counters: their merge rule, and a decoder for inspection and export.
 
-See ps.kernels.tallies for the row layout.
+See ps.kernels.counters for the row layout.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from trilith.ps.state.legacy import counter_settings
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U32
     from trilith.ps.features import Features
-    from trilith.ps.kernels.tallies import TallyLayout
+    from trilith.ps.kernels.counters import CounterLayout
 
-# The same as in ps.kernels.tallies; a test compares the two.
+# The same as in ps.kernels.counters; a test compares the two.
 LAST, FIRST, TIMES = 0, 1, 3
 PART_BITS, FRACTION_BITS, COUNT_PARTS, PARTS = 30, 40, 2, 6
 # The largest magnitude that can be added to a sum. Six billion such numbers fit.
@@ -74,11 +74,11 @@ class WindowedCounters(MergeRule):
         return TIMES + self.outcomes + 2 + cells + ORDER_WORDS
 
     @cached_property
-    def layout(self) -> TallyLayout:
+    def layout(self) -> CounterLayout:
         """The word offsets within a row."""
-        from trilith.ps.kernels.tallies import tally_layout
+        from trilith.ps.kernels.counters import counter_layout
 
-        return tally_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
+        return counter_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
 
     @cached_property
     def panes(self) -> I64:
@@ -86,9 +86,9 @@ class WindowedCounters(MergeRule):
         return np.array(self.windows_s, np.int64) // TICK_S
 
     def merge(self, rows: F32, updates: F32) -> F32:
-        from trilith.ps.kernels.tallies import add_tallies
+        from trilith.ps.kernels.counters import add_counters
 
-        add_tallies(
+        add_counters(
             words_of(rows), words_of(np.ascontiguousarray(updates)), self.layout, self.panes
         )
         return rows

@@ -39,7 +39,7 @@ class CheckpointAges:
     """Checkpoint ages as tracked by the writing process, independent of wall clock changes.
 
     Its own checkpoints use the monotonic clock. Earlier ones add the gaps between their timestamps, ignoring
-    gaps above the age limit, which indicate downtime or a clock change. note() is thread-safe, ages() is not.
+    gaps above the age limit, which indicate downtime or a clock change. record() is thread-safe, ages() is not.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -51,7 +51,7 @@ class CheckpointAges:
         """Return the number of this process's checkpoints that are being tracked."""
         return len(self._made_s)
 
-    def note(self, manifest: Manifest) -> None:
+    def record(self, manifest: Manifest) -> None:
         """Record that this process has just written a checkpoint."""
         self._made_s[manifest.at] = self._clock.monotonic_s()
 

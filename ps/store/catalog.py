@@ -64,7 +64,7 @@ class CheckpointInfo:
     missing_files: int = 0
 
 
-class Catalog:
+class CheckpointCatalog:
     """A caching reader of a store's checkpoint manifests. Not thread-safe.
 
     Corrupt manifests and snapshots are skipped and reported by faults(). Methods may raise
@@ -171,7 +171,7 @@ class Catalog:
         """Return a manifest for the same checkpoint that avoids the damaged files, or None if impossible."""
         return self.survey().chain_without(manifest, damaged)
 
-    def newest_whole(
+    def newest_intact(
         self, damaged: Collection[str] = (), *, at_most: Cursor | None = None
     ) -> Manifest | None:
         """Return the newest checkpoint, up to `at_most`, that can be restored, or None.
@@ -187,7 +187,7 @@ class Catalog:
             left = replace(
                 inventory, manifests={a: c for a, c in inventory.manifests.items() if a not in gone}
             )
-            found = left.newest_whole(damaged, at_most=at_most)
+            found = left.newest_intact(damaged, at_most=at_most)
             if found is None:
                 return None
             try:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.ps.store.checkpoint_reader import ChainReader
-from trilith.ps.store.rebase import Source, rebase
+from trilith.ps.store.rebase import RebaseSource, rebase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -45,7 +45,7 @@ def compact(
 
     return rebase(
         location,
-        [Source(source)],
+        [RebaseSource(source)],
         chain.shard,
         chain.cursor,
         _only_header,
@@ -54,7 +54,7 @@ def compact(
     )
 
 
-def _only_header(sources: Sequence[Source]) -> Block:
+def _only_header(sources: Sequence[RebaseSource]) -> Block:
     header = sources[0].header
     if header is None:
         raise SpecError("the chain is empty")  # compact() has ruled this out

@@ -34,7 +34,7 @@ _MOST_ATTEMPTS = 4
 _PAUSES_S = (0.1, 0.3, 1.0)
 
 
-class _Answer(Enum):
+class _PutResult(Enum):
     WRITTEN = auto()
     EXISTS = auto()
     UNKNOWN_CONDITION = auto()
@@ -58,8 +58,8 @@ class ExclusiveCreation:
     def create(self, name: str, path: str, data: bytes) -> bool:
         """Create a file, or return False if it exists with other data. Raises StoreUnavailableError."""
         if self._heeds_condition:
-            answer = self._put_if_new(name, path, data)
-            return answer is _Answer.WRITTEN or self._holds(name, path, data)
+            respond = self._put_if_new(name, path, data)
+            return respond is _PutResult.WRITTEN or self._holds(name, path, data)
         began_s = self._clock.monotonic_s()
         if self._remote.call(name, "written", lambda: self._remote.exists(path)):
             return self._holds(name, path, data)
@@ -81,35 +81,35 @@ class ExclusiveCreation:
         """Write the file repeatedly, and return whether the store rejects it because it exists."""
         before = None
         for _ in range(_MOST_ATTEMPTS):
-            answer = self._put_if_new(name, path, data)
-            if answer is _Answer.EXISTS:
+            respond = self._put_if_new(name, path, data)
+            if respond is _PutResult.EXISTS:
                 return True
-            if answer is before:
+            if respond is before:
                 break
-            before = answer
+            before = respond
         return False
 
-    def _put_if_new(self, name: str, path: str, data: bytes) -> _Answer:
+    def _put_if_new(self, name: str, path: str, data: bytes) -> _PutResult:
         remote = self._remote
 
-        def put() -> _Answer:
+        def put() -> _PutResult:
             for pause_s in (*_PAUSES_S, None):
                 try:
                     remote.fs.pipe_file(path, data, **remote.condition)
                 except FileExistsError:
-                    return _Answer.EXISTS
+                    return _PutResult.EXISTS
                 except OSError as error:
                     status = http_status(error)
                     if status == 412:  # precondition failed
-                        return _Answer.EXISTS
+                        return _PutResult.EXISTS
                     if status in {400, 405, 501}:  # the server does not support the header
-                        return _Answer.UNKNOWN_CONDITION
+                        return _PutResult.UNKNOWN_CONDITION
                     if status != 409 or pause_s is None:  # 409: a concurrent write
                         raise
                     self._wait(pause_s)
                 else:
                     break
-            return _Answer.WRITTEN
+            return _PutResult.WRITTEN
 
         try:
             return remote.call(name, "written", put)
@@ -117,7 +117,7 @@ class ExclusiveCreation:
             # The write may have succeeded although its response was lost.
             with suppress(StoreUnavailableError):
                 if self._holds(name, path, data):
-                    return _Answer.WRITTEN
+                    return _PutResult.WRITTEN
             raise
 
     def _holds(self, name: str, path: str, data: bytes) -> bool:

@@ -59,7 +59,7 @@ _Axis = tuple["I64", "I64"]
 class DenseFit:
     """A callable that adapts a checkpoint's dense variables to the given shards of a job.
 
-    A variable that cannot be adapted is left unchanged, and ps.store.differences.differences() rejects it.
+    A variable that cannot be adapted is left unchanged, and ps.store.compatibility.differences() rejects it.
     """
 
     def __init__(

@@ -25,7 +25,7 @@ _PRELUDE = struct.Struct("<4sHHI")
 _CHECKSUM_BYTES = 16
 
 
-class Kind(IntEnum):
+class FileKind(IntEnum):
     """The type of a record file. The numbers are part of the format."""
 
     IDENTITY = 1
@@ -35,14 +35,14 @@ class Kind(IntEnum):
     SERVING = 5
 
 
-def seal_record(kind: Kind, fields: list[object]) -> bytes:
+def seal_record(kind: FileKind, fields: list[object]) -> bytes:
     """Serialize a record deterministically."""
     payload: bytes = msgpack.packb(fields)
     content = _PRELUDE.pack(MAGIC, VERSION, kind, len(payload)) + payload
     return content + xxhash.xxh3_128_digest(content)
 
 
-def open_record(kind: Kind, data: bytes, name: str) -> object:
+def open_record(kind: FileKind, data: bytes, name: str) -> object:
     """Verify a record and return its fields. `name` is the file name for error messages.
 
     Raises only CorruptFileError for invalid bytes or another kind, or ForeignFileError for another version.

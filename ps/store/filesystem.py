@@ -14,7 +14,7 @@ import fsspec
 
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
 from trilith.base.redaction import printable_url, redacted, secrets_of
-from trilith.ps.store.location import forget, name_beside
+from trilith.ps.store.location import forget, temporary_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +58,7 @@ class BoundedFilesystem:
     """An fsspec filesystem whose operations run through call(), with a timeout. Raises SpecError for a bad
     URL.
 
-    url: The redacted URL. in_memory: Whether it is memory://. puts_at_once: Whether pipe_file() is atomic.
+    url: The redacted URL. in_memory: Whether it is memory://. has_atomic_put: Whether pipe_file() is atomic.
     condition: The pipe_file() arguments that prevent overwriting, if the client has any.
     """
 
@@ -88,7 +88,7 @@ class BoundedFilesystem:
         self.root = root.rstrip("/")
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else self.fs.protocol
         self.in_memory = "memory" in protocols
-        self.puts_at_once = not _ATOMIC.isdisjoint(protocols)
+        self.has_atomic_put = not _ATOMIC.isdisjoint(protocols)
         known = inspect.signature(getattr(self.fs, "_pipe_file", self.fs.pipe_file)).parameters
         self.condition = {key: value for key, value in _CONDITIONS.items() if key in known}
 
@@ -165,7 +165,7 @@ class BoundedFilesystem:
 
     def put(self, path: str, data: bytes) -> None:
         """Write a whole file, atomically if the filesystem allows. Use this inside call()."""
-        if self.puts_at_once:
+        if self.has_atomic_put:
             self.fs.pipe_file(path, data)
             return
         beside = self.beside(path)
@@ -182,7 +182,7 @@ class BoundedFilesystem:
     def beside(self, path: str) -> str:
         """Return a temporary path from which a file is moved into place. Use this inside call()."""
         self.fs.makedirs(path.rpartition("/")[0], exist_ok=True)
-        return name_beside(path)
+        return temporary_name(path)
 
     def _said(self, error: Exception) -> str:
         """Format a client's error as one short line, without credentials."""
@@ -243,13 +243,13 @@ _ADVICE = {
 
 def http_status(error: BaseException) -> int | None:
     """Return the HTTP status of an S3 error, or None if there was no response."""
-    status = _answer(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
+    status = _respond(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
     return status if isinstance(status, int) else None
 
 
 def error_code(error: BaseException) -> str | None:
     """Return an S3 error's code, such as NoSuchBucket, or None if the server sent none."""
-    code = _answer(error).get("Error", {}).get("Code")
+    code = _respond(error).get("Error", {}).get("Code")
     return code if isinstance(code, str) and not code.isdecimal() else None
 
 
@@ -258,7 +258,7 @@ def advice(code: str | None) -> str | None:
     return _ADVICE.get(code or "")
 
 
-def _answer(error: BaseException) -> dict[str, Any]:
+def _respond(error: BaseException) -> dict[str, Any]:
     """Return botocore's parsed response, which s3fs wraps in an OSError."""
     found = getattr(error.__cause__, "response", None)
     return found if isinstance(found, dict) else {}

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
-from trilith.ps.store.envelope import Kind, open_record, seal_record
+from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import IDENTITY
 
@@ -31,7 +31,7 @@ def read_identity(location: Location) -> StoreIdentity | None:
     Raises ForeignFileError for another layout version, CorruptFileError or StoreUnavailableError.
     """
     try:
-        payload = open_record(Kind.IDENTITY, location.read(IDENTITY), IDENTITY)
+        payload = open_record(FileKind.IDENTITY, location.read(IDENTITY), IDENTITY)
     except FileMissingError:
         return None
     fields = Fields(IDENTITY, payload, "identity", 2)
@@ -49,4 +49,4 @@ def ensure_identity(location: Location, now_us: int) -> None:
     except CorruptFileError:
         # Rewriting the file loses nothing important.
         pass
-    location.write(IDENTITY, [seal_record(Kind.IDENTITY, [LAYOUT_VERSION, now_us])])
+    location.write(IDENTITY, [seal_record(FileKind.IDENTITY, [LAYOUT_VERSION, now_us])])

@@ -71,7 +71,7 @@ class Inventory:
         found = [chain for chain in chains if chain is not None]
         return replace(manifest, shards=tuple(found)) if len(found) == len(chains) else None
 
-    def newest_whole(
+    def newest_intact(
         self, damaged: Collection[str], *, at_most: Cursor | None = None
     ) -> Manifest | None:
         """Return the newest checkpoint, up to `at_most`, that can be restored without the damaged files."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import CorruptFileError, FileMissingError
-from trilith.ps.store.envelope import Kind, open_record, seal_record
+from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import LEASES, fencing_token_of, lease_name
 
@@ -177,7 +177,7 @@ def check_lease_file(location: Location, name: str) -> None:
 def encode_lease(record: LeaseRecord) -> bytes:
     holder = record.holder
     return seal_record(
-        Kind.LEASE,
+        FileKind.LEASE,
         [
             record.fencing_token,
             [
@@ -201,7 +201,7 @@ def encode_lease(record: LeaseRecord) -> bytes:
 
 def decode_lease(data: bytes, name: str) -> LeaseRecord:
     """Parse the lease file `name`. Raises CorruptFileError or ForeignFileError."""
-    fields = Fields(name, open_record(Kind.LEASE, data, name), "lease", 7)
+    fields = Fields(name, open_record(FileKind.LEASE, data, name), "lease", 7)
     fencing_token = fields.integer()
     who = fields.inner("holder", 8)
     return LeaseRecord(

@@ -21,7 +21,7 @@ from trilith.ps.store.location import (
     check_name,
     forget,
     is_left_behind,
-    name_beside,
+    temporary_name,
 )
 from trilith.ps.store.names import IDENTITY
 
@@ -295,7 +295,7 @@ def _unavailable(full_name: str, what: str, error: OSError) -> StoreUnavailableE
 def _unfinished(folder: int, name: str) -> tuple[str, int]:
     """Create a file under a temporary name, and return the name and descriptor."""
     while True:
-        candidate = name_beside(name)
+        candidate = temporary_name(name)
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             return candidate, os.open(candidate, flags, 0o666, dir_fd=folder)

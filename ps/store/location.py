@@ -136,7 +136,7 @@ _COUNTER = itertools.count()
 _writing: set[str] = set()
 
 
-def name_beside(name: str) -> str:
+def temporary_name(name: str) -> str:
     """Reserve a temporary name for a file until forget() is called.
 
     The name is unique within this process, and unlikely to be used by another.

@@ -15,7 +15,7 @@ from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.features import FeatureDescription
 from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
-from trilith.ps.store.envelope import Kind, open_record, seal_record
+from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import cursor_of, snapshot_of
 
@@ -112,7 +112,7 @@ class Snapshot:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Serialize a manifest deterministically."""
-    return seal_record(Kind.MANIFEST, manifest_fields(manifest))
+    return seal_record(FileKind.MANIFEST, manifest_fields(manifest))
 
 
 def decode_manifest(data: bytes, name: str) -> Manifest:
@@ -121,7 +121,7 @@ def decode_manifest(data: bytes, name: str) -> Manifest:
     Raises CorruptFileError if it is invalid or does not match its name, or ForeignFileError for another
     version.
     """
-    manifest = read_manifest(open_record(Kind.MANIFEST, data, name), name)
+    manifest = read_manifest(open_record(FileKind.MANIFEST, data, name), name)
     if cursor_of(name) != manifest.at:
         raise Fields(name, [], "").malformed(
             f"unexpectedly holds the checkpoint of epoch {manifest.at.epoch}, generation "
@@ -338,12 +338,12 @@ def _read_ranges(entry: Fields) -> tuple[tuple[int, int], ...]:
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     fields = [snapshot.name, snapshot.created_us, manifest_fields(snapshot.manifest)]
-    return seal_record(Kind.SNAPSHOT, fields)
+    return seal_record(FileKind.SNAPSHOT, fields)
 
 
 def decode_snapshot(data: bytes, name: str) -> Snapshot:
     """Parse the snapshot file `name`, raising the same errors as decode_manifest()."""
-    fields = Fields(name, open_record(Kind.SNAPSHOT, data, name), "snapshot", 3)
+    fields = Fields(name, open_record(FileKind.SNAPSHOT, data, name), "snapshot", 3)
     found = fields.text()
     if found != snapshot_of(name):
         raise CorruptFileError(name, f"unexpectedly holds snapshot {found!r}")

@@ -88,7 +88,7 @@ Shapes = dict[str, tuple[int, int]]
 
 
 @dataclass(slots=True)
-class Source:
+class RebaseSource:
     """A chain, and the buckets [first_bucket, end_bucket) to copy from it. `header` is set once read."""
 
     chain: ChainReader
@@ -120,10 +120,10 @@ class _Piece:
 
 def rebase(
     location: Location,
-    sources: Sequence[Source],
+    sources: Sequence[RebaseSource],
     shard: int,
     at: Cursor,
-    header: Callable[[Sequence[Source]], Block],
+    header: Callable[[Sequence[RebaseSource]], Block],
     *,
     memory_bytes: int,
     reset_filter: ResetFilter = NO_RESET,
@@ -160,7 +160,9 @@ def rebase(
         return writer.finish(header(sources))
 
 
-def _survey(sources: Sequence[Source], reset_filter: ResetFilter, *, keep_rows: bool) -> Shapes:
+def _survey(
+    sources: Sequence[RebaseSource], reset_filter: ResetFilter, *, keep_rows: bool
+) -> Shapes:
     """Read every block once to collect headers, table shapes, changed fids and, optionally, rows."""
     shapes: Shapes = {}
     for source in sources:
@@ -168,12 +170,14 @@ def _survey(sources: Sequence[Source], reset_filter: ResetFilter, *, keep_rows: 
         source.header = None if base is None else base.header
         for name, table in {} if base is None else base.tables.items():
             if name not in reset_filter:
-                _note_shape(shapes, name, reset_filter.shape(name, table.width, table.state_width))
+                _record_shape(
+                    shapes, name, reset_filter.shape(name, table.width, table.state_width)
+                )
         for block in source.chain.blocks():
             source.header = fold_onto_base(source.header, block)
             for name, rows in reset_filter.block(block).tables.items():
                 shape = (rows.weights.shape[1], rows.state.shape[1])
-                _note_shape(shapes, name, shape)
+                _record_shape(shapes, name, shape)
                 if name not in source.changes:
                     width, state_width = shape if keep_rows else (0, 0)
                     source.changes[name] = ChangeSet(
@@ -183,7 +187,7 @@ def _survey(sources: Sequence[Source], reset_filter: ResetFilter, *, keep_rows: 
     return dict(sorted(shapes.items()))
 
 
-def _note_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
+def _record_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
     known = shapes.setdefault(table, shape)
     if known != shape:
         raise ShapeError(
@@ -193,7 +197,7 @@ def _note_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
         )
 
 
-def _plan(sources: Sequence[Source], shapes: Shapes) -> Iterator[_Piece]:
+def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
     """Yield the sections to write, ordered by table name and then by bucket."""
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
@@ -235,7 +239,7 @@ def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterato
 
 
 def _gather(
-    sources: Sequence[Source], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
+    sources: Sequence[RebaseSource], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
 ) -> None:
     """Read the changes, with their rows, that the pieces of a window need."""
     for source in sources:
@@ -255,7 +259,7 @@ def _gather(
 
 def _write(
     writer: BaseWriter,
-    source: Source,
+    source: RebaseSource,
     table: str,
     shape: tuple[int, int],
     pieces: list[_Piece],

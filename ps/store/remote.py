@@ -116,7 +116,7 @@ class RemoteLocation(Location):
         return [info for info in self._walk(folder) if UNFINISHED not in info.name]
 
     def list_unfinished(self) -> Listing:
-        if self._remote.puts_at_once:
+        if self._remote.has_atomic_put:
             return []
         return [info for info in self._walk("") if is_left_behind(info.name)]
 
@@ -145,7 +145,7 @@ class RemoteLocation(Location):
         if remote.in_memory:
             return "this process's in-memory store is empty, and another process's cannot be read"
         bucket = remote.root.partition("/")[0]
-        if not remote.puts_at_once or not bucket:
+        if not remote.has_atomic_put or not bucket:
             return "the location contains no files"
         try:
             there = remote.call(".", "listed", lambda: remote.exists(bucket))
@@ -248,7 +248,7 @@ class _Upload:
 
         def send() -> None:
             is_first = self._file is None
-            if is_first and remote.puts_at_once:
+            if is_first and remote.has_atomic_put:
                 self._file = remote.fs.open(path, "wb", block_size=_PART_BYTES, autocommit=False)
             elif is_first:
                 self._beside = remote.beside(path)
@@ -256,7 +256,7 @@ class _Upload:
             try:
                 self._file.write(data)
             except BaseException:
-                if is_first and remote.puts_at_once:
+                if is_first and remote.has_atomic_put:
                     # The call may be retried with another client (see BoundedFilesystem).
                     self._discard()
                 raise

@@ -13,8 +13,8 @@ import numpy as np
 
 from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
 from trilith.ps.state.names import name_tables_in
+from trilith.ps.store.compatibility import names_dropped, rows_reset
 from trilith.ps.store.dense_fit import DenseFit, PartNames
-from trilith.ps.store.differences import names_dropped, rows_reset
 from trilith.ps.store.migration import migrated, padded
 from trilith.ps.store.rows import pick
 
@@ -98,7 +98,7 @@ class ResetFilter:
                 if name_of(n) not in self
             },
             filters={n: lines for n, lines in block.filters.items() if n not in self},
-            tallies={n: tally for n, tally in block.tallies.items() if n not in self},
+            counters={n: counter for n, counter in block.counters.items() if n not in self},
         )
 
     def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:

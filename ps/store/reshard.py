@@ -10,7 +10,7 @@ from trilith.ps.block.merge import combined_header
 from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.rebase import Source, rebase
+from trilith.ps.store.rebase import RebaseSource, rebase
 from trilith.ps.store.reset_filter import NO_RESET
 from trilith.ps.store.rows import BucketRange, bucket_ranges
 from trilith.ps.store.tasks import StoreTask, run_in_place
@@ -148,7 +148,10 @@ def _write(
     """Write the base of a new shard from parts of old chains, and return its size."""
     return rebase(
         location,
-        [Source(ChainReader(source or location, old, models), *buckets) for old, buckets in parts],
+        [
+            RebaseSource(ChainReader(source or location, old, models), *buckets)
+            for old, buckets in parts
+        ],
         header.shard,
         header.cursor,
         lambda _: header,

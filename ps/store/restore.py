@@ -57,7 +57,7 @@ def restore_shards(
     reset_filter = filter_for(manifest, specs, reset)
     count = len(specs) if shards is None else shards
     try:
-        _refuse(damaged, manifest)
+        _reject(damaged, manifest)
         if count != len(manifest.shards):
             return _Resharding(
                 location, manifest, specs, count, reset_filter, on_progress
@@ -105,7 +105,7 @@ def taken_over(
     return replace(reset_filter.block(replace(block, dense={})), model=spec.model, dense=own)
 
 
-def _refuse(damaged: set[str], manifest: Manifest) -> None:
+def _reject(damaged: set[str], manifest: Manifest) -> None:
     """Raise CorruptFileError if the manifest needs a file that is known to be damaged."""
     for name in names_of(manifest):
         if name in damaged:

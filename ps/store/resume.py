@@ -15,8 +15,8 @@ from trilith.base.errors import (
 )
 from trilith.base.units import Routine
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.reset_filter import NO_RESET, filter_for, resettable
 from trilith.ps.store.reshard import reshard_bases
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ps.shard import Shard, ShardSpec
-    from trilith.ps.store.catalog import Catalog
+    from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter
@@ -40,17 +40,19 @@ _REPORT_EVERY_S = 2.0
 class ThrottledProgress:
     """A progress reporter that emits a message every two seconds, starting after the first two."""
 
-    def __init__(self, what: str, say: Callable[[str], None], clock: Clock | None = None) -> None:
+    def __init__(
+        self, what: str, notify: Callable[[str], None], clock: Clock | None = None
+    ) -> None:
         self._what = what
-        self._say = say
+        self._notify = notify
         self._clock = clock or SystemClock()
         self._next_s = self._clock.monotonic_s() + _REPORT_EVERY_S
 
-    def note(self, done: int, total: int) -> None:
+    def record(self, done: int, total: int) -> None:
         now_s = self._clock.monotonic_s()
         if now_s >= self._next_s:
             self._next_s = now_s + _REPORT_EVERY_S
-            self._say(Routine(f"{self._what}: {min(1.0, done / max(1, total)):.0%}"))
+            self._notify(Routine(f"{self._what}: {min(1.0, done / max(1, total)):.0%}"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,20 +83,20 @@ class ResumePoint:
 class Restorer:
     """A restorer of shards from a store that works around corrupt files. Not thread-safe.
 
-    say: Receives progress and error messages. memory_bytes, run_tasks: Used for resharding.
+    notify: Receives progress and error messages. memory_bytes, run_tasks: Used for resharding.
     """
 
     def __init__(
         self,
         location: Location,
-        catalog: Catalog,
-        say: Callable[[str], None],
+        catalog: CheckpointCatalog,
+        notify: Callable[[str], None],
         memory_bytes: int,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
         self._location = location
         self._catalog = catalog
-        self._say = say
+        self._notify = notify
         self._memory_bytes = memory_bytes
         self._run_tasks = run_tasks
 
@@ -148,7 +150,7 @@ class Restorer:
             try:
                 rewritten = self._rewrite(manifest, specs, at, wanted.reset)
             except (CorruptFileError, FileMissingError) as error:
-                self._say(
+                self._notify(
                     f"checkpoint {manifest.at.epoch}: {error}; trying other files or an older "
                     "checkpoint"
                 )
@@ -163,7 +165,7 @@ class Restorer:
 
         Raises SpecError, or a StoreError if a corrupt or missing file has no substitute.
         """
-        progress = ThrottledProgress(f"restoring epoch {manifest.at.epoch}", self._say)
+        progress = ThrottledProgress(f"restoring epoch {manifest.at.epoch}", self._notify)
         damaged: set[str] = set()
         source: Manifest | None = manifest
         while source is not None:
@@ -174,14 +176,14 @@ class Restorer:
                     specs,
                     shards=shards,
                     damaged=damaged,
-                    on_progress=progress.note,
+                    on_progress=progress.record,
                 )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)
                 source = self._catalog.chain_without(manifest, damaged)
                 if source is None:
                     raise
-                self._say(f"{error}; restoring without it")
+                self._notify(f"{error}; restoring without it")
         raise NoCheckpointError(f"checkpoint {manifest.at.epoch} is not fully readable")
 
     def _choose(self, epoch: int | None, damaged: set[str]) -> Manifest:
@@ -190,7 +192,7 @@ class Restorer:
             manifest = self._catalog.read_epoch(epoch)
             found = self._catalog.chain_without(manifest, damaged)
         else:
-            found = self._catalog.newest_whole(damaged)
+            found = self._catalog.newest_intact(damaged)
         if found is None:
             which = "no checkpoint is" if epoch is None else f"checkpoint {epoch} is not"
             raise NoCheckpointError(
@@ -228,7 +230,7 @@ class Restorer:
         at: The bases' cursor, an unsealed epoch of the caller's generation. Resuming needs a later
             generation.
         """
-        progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._say)
+        progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._notify)
         chains, _ = reshard_bases(
             self._location,
             manifest,
@@ -236,7 +238,7 @@ class Restorer:
             at,
             memory_bytes=self._memory_bytes,
             reset_filter=reset_filter,
-            on_progress=progress.note,
+            on_progress=progress.record,
             run_tasks=self._run_tasks,
         )
         return chains

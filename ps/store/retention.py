@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Cursor
     from trilith.ps.store.age import CheckpointAges
-    from trilith.ps.store.catalog import Catalog
+    from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.inventory import Inventory
     from trilith.ps.store.location import FileInfo, Location
     from trilith.ps.store.manifest import Manifest, ShardChain
@@ -73,7 +73,7 @@ def plan(
     chains: The live writer's chains, whose files are kept even if no checkpoint references them.
     writing_since: The live writer's first generation, by default the newest. unfinished: Temporary files.
     """
-    _refuse_what_cannot_be_read(inventory)
+    _reject_what_cannot_be_read(inventory)
     newest = inventory.newest
     if newest is None:
         return PrunePlan()
@@ -103,7 +103,7 @@ def plan(
 
 
 def prune(
-    catalog: Catalog,
+    catalog: CheckpointCatalog,
     limits: KeepSection,
     *,
     now_us: int,
@@ -168,7 +168,7 @@ def _bytes_of(names: Sequence[str], location: Location, unfinished: Sequence[Fil
     return sum(sizes.get(name, 0) for name in names)
 
 
-def _refuse_what_cannot_be_read(inventory: Inventory) -> None:
+def _reject_what_cannot_be_read(inventory: Inventory) -> None:
     for name in sorted(inventory.foreign):
         raise StoreError(
             f"{inventory.faults[name]}; nothing was deleted, because that checkpoint may need any file"

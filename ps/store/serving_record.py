@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError
-from trilith.ps.store.envelope import Kind, open_record, seal_record
+from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import SERVING
 
@@ -62,7 +62,7 @@ def read_serving_record(location: Location) -> ServingRecord:
 
 def check_serving_record(location: Location) -> ServingRecord:
     """Read and verify the serving record. Raises a StoreError if it is missing or unreadable."""
-    payload = open_record(Kind.SERVING, location.read(SERVING), SERVING)
+    payload = open_record(FileKind.SERVING, location.read(SERVING), SERVING)
     fields = Fields(SERVING, payload, "serving record", 4)
     return ServingRecord(
         version=fields.integer(),
@@ -92,4 +92,4 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         [one.name, one.text, one.file, one.folder, one.store, one.added] for one in record.sources
     ]
     fields: list[object] = [record.version, record.live, shares, sources]
-    location.write(SERVING, [seal_record(Kind.SERVING, fields)])
+    location.write(SERVING, [seal_record(FileKind.SERVING, fields)])

@@ -11,11 +11,11 @@ from trilith.ps.store.names import LAST_GOOD, SNAPSHOTS, snapshot_file, snapshot
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
-    from trilith.ps.store.catalog import Catalog
+    from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.location import Location
 
 
-def create_snapshot(catalog: Catalog, name: str, at: Cursor, *, now_us: int) -> Snapshot:
+def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us: int) -> Snapshot:
     """Name a checkpoint, so that retention keeps it and its files. Idempotent.
 
     1. Read the manifest.

@@ -59,10 +59,10 @@ def run_in_place(
     written = [0] * len(tasks)
     results: list[R] = []
 
-    def note(n_bytes: int) -> None:
+    def record(n_bytes: int) -> None:
         written[len(results)] = n_bytes
         if on_written is not None:
             on_written(sum(written))
 
-    results.extend(task.run(location, note) for task in tasks)
+    results.extend(task.run(location, record) for task in tasks)
     return results

@@ -16,9 +16,9 @@ from trilith.ps.features import (
     renamed_features,
 )
 from trilith.ps.state.names import name_tables_in
+from trilith.ps.store.compatibility import rows_reset
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import rows_reset
 from trilith.ps.store.reset_filter import ResetFilter, filter_for
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Misfits:
+class TransferDifferences:
     """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
 
     left_out: Parts that the job does not have. afresh: Parts of the job that are reset.
@@ -50,7 +50,7 @@ class Misfits:
         """The names of the parts that are not copied at all."""
         return frozenset(self.left_out) | self.afresh.keys()
 
-    def told(self) -> list[str]:
+    def reported(self) -> list[str]:
         """Return a message for each difference."""
         lines = [f"reset: {name}: {how}" for name, how in sorted(self.afresh.items())]
         lines += [
@@ -63,7 +63,9 @@ class Misfits:
         return [*lines, *self.changed]
 
 
-def misfits(stored: ModelDescription, job: ModelDescription, reset: Collection[str]) -> Misfits:
+def transfer_differences(
+    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
+) -> TransferDifferences:
     """Find the parts of a stored model that do not fit the job, other than those in `reset`.
 
     job: The job's description, with its features assigned to the store's slots.
@@ -105,7 +107,7 @@ def misfits(stored: ModelDescription, job: ModelDescription, reset: Collection[s
             )
             afresh[name] = f"its inputs or its shape have changed: {shapes}"
     done = {*reset, *left_out, *afresh}
-    return Misfits(
+    return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in afresh.items() if name not in reset},
         _with_new_state(stored, job, done),
@@ -154,7 +156,7 @@ class TransferFilter(ResetFilter):
         self._model = specs[0].model
         state = manifest.description.state_tables
         self._left_out = state.difference(name_tables_in(state))
-        renewed = misfits(manifest.description, describe(specs), reset).new_state
+        renewed = transfer_differences(manifest.description, describe(specs), reset).new_state
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
             self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in renewed}
@@ -173,9 +175,9 @@ class TransferFilter(ResetFilter):
         if optimizer is None:
             return kept
         # Imported lazily, because loading its kernels is too slow for offline commands.
-        from trilith.ps.optimizers.begun_state import begun_state
+        from trilith.ps.optimizers.initial_state import initial_state
 
-        return replace(kept, state=begun_state(optimizer, kept.weights))
+        return replace(kept, state=initial_state(optimizer, kept.weights))
 
     def block(self, block: Block) -> Block:
         """Convert a block, and clear the state that belongs to the other model's stream."""
@@ -188,7 +190,7 @@ class TransferFilter(ResetFilter):
             event_ts_us=0,
             ingest_us=None,
             filters={},
-            tallies={},
+            counters={},
             owners={},
             positions={},
             pushes_applied=0,
@@ -199,6 +201,6 @@ class TransferFilter(ResetFilter):
         optimizer = self._optimizers.get(name)
         if optimizer is None:
             return value
-        from trilith.ps.optimizers.begun_state import begun_state
+        from trilith.ps.optimizers.initial_state import initial_state
 
-        return DenseDelta(value.weights, begun_state(optimizer, value.weights.reshape(1, -1))[0])
+        return DenseDelta(value.weights, initial_state(optimizer, value.weights.reshape(1, -1))[0])

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease_record import check_lease_file
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class FileProblem:
     """A missing, corrupt or misplaced file, with a description of the problem."""
 
     name: str
@@ -55,11 +55,11 @@ class CheckpointState:
 
     at: Cursor
     whole: bool
-    faults: tuple[Problem, ...] = ()
+    faults: tuple[FileProblem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class VerifyReport:
+class StoreVerification:
     """The result of verifying a store.
 
     files, bytes: The amount read. problems: Sorted by file name. checkpoints: Oldest first.
@@ -69,13 +69,13 @@ class VerifyReport:
     url: str
     files: int
     bytes: int
-    problems: tuple[Problem, ...]
+    problems: tuple[FileProblem, ...]
     checkpoints: tuple[CheckpointState, ...]
     orphans: tuple[str, ...]
     strangers: tuple[str, ...]
 
     @property
-    def newest_whole(self) -> Cursor | None:
+    def newest_intact(self) -> Cursor | None:
         """The newest checkpoint that can be restored."""
         return next(
             (checkpoint.at for checkpoint in reversed(self.checkpoints) if checkpoint.whole), None
@@ -88,7 +88,7 @@ def verify(
     deep: bool = True,
     only: Cursor | None = None,
     on_progress: Callable[[int, int], None] | None = None,
-) -> VerifyReport:
+) -> StoreVerification:
     """Verify every file of a store. This is safe while a writer is active.
 
     deep: Read blocks and bases, instead of only checking that they exist. only: Verify just this checkpoint.
@@ -96,12 +96,12 @@ def verify(
     Corruption is reported, not raised. Raises StoreUnavailableError, or NoCheckpointError for an unknown
     `only`.
     """
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     inventory = catalog.survey()
     manifests = inventory.oldest_first() if only is None else [catalog.read(only)]
     verification = _Verification(location, inventory, on_progress)
     if only is None:
-        verification.note_records()
+        verification.record_records()
         files = {block_name(*key): size for key, size in inventory.blocks.items()}
         files |= {base_name(*key): size for key, size in inventory.bases.items()}
     else:
@@ -112,12 +112,12 @@ def verify(
         for name in inventory.missing(manifest):
             verification.problems.setdefault(name, "is missing")
     needed = {name for manifest in manifests for name in names_of(manifest)}
-    return VerifyReport(
+    return StoreVerification(
         url=location.url,
         files=verification.files,
         bytes=verification.bytes,
         problems=tuple(
-            Problem(name, verification.problems[name]) for name in sorted(verification.problems)
+            FileProblem(name, verification.problems[name]) for name in sorted(verification.problems)
         ),
         checkpoints=tuple(verification.state_of(manifest) for manifest in manifests),
         orphans=tuple(sorted(files.keys() - needed)),
@@ -140,7 +140,7 @@ class _Verification:
     problems: dict[str, str] = field(default_factory=dict)
     follows: dict[tuple[int, Cursor], Cursor] = field(default_factory=dict)
 
-    def note_records(self) -> None:
+    def record_records(self) -> None:
         """Verify the store's small files, and record the errors in its manifests and snapshots."""
         self.problems |= self.inventory.faults
         for info in (
@@ -151,16 +151,16 @@ class _Verification:
             self.bytes += info.size
         for info in self.location.list(LEASES):
             if fencing_token_of(info.name) is not None:
-                self._note(info.name, partial(check_lease_file, self.location, info.name))
+                self._record(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
-        self._note(IDENTITY, self._check_identity)
-        self._note(SERVING, partial(check_serving_record, self.location))
+        self._record(IDENTITY, self._check_identity)
+        self._record(SERVING, partial(check_serving_record, self.location))
 
     def read(self, files: dict[str, int]) -> None:
         """Read and verify blocks and bases, given their sizes by name."""
         done, total = 0, sum(files.values())
         for name, size in sorted(files.items()):
-            self._note(name, partial(self._read_one, name))
+            self._record(name, partial(self._read_one, name))
             done += size
             self.bytes += size
             if self.on_progress is not None:
@@ -169,7 +169,7 @@ class _Verification:
     def state_of(self, manifest: Manifest) -> CheckpointState:
         """Return one checkpoint's result, given the problems found."""
         faults = [
-            Problem(name, self.problems[name])
+            FileProblem(name, self.problems[name])
             for name in names_of(manifest)
             if name in self.problems
         ]
@@ -196,7 +196,7 @@ class _Verification:
         if read_identity(self.location) is None:
             raise FileMissingError(self.location.url, IDENTITY)
 
-    def _note(self, name: str, check: Callable[[], object]) -> None:
+    def _record(self, name: str, check: Callable[[], object]) -> None:
         try:
             check()
         except CorruptFileError as error:
@@ -207,7 +207,7 @@ class _Verification:
             return  # pruned since the listing; reported if a checkpoint needs it
         self.files += 1
 
-    def _out_of_order(self, chain: ShardChain) -> list[Problem]:
+    def _out_of_order(self, chain: ShardChain) -> list[FileProblem]:
         found = []
         for before, at in zip((chain.base, *chain.blocks), chain.blocks, strict=False):
             follows = self.follows.get((chain.shard, at))
@@ -215,7 +215,7 @@ class _Verification:
                 continue
             after = "nothing" if before is None else f"epoch {before.epoch}"
             found.append(
-                Problem(
+                FileProblem(
                     block_name(chain.shard, at),
                     f"follows epoch {follows.epoch} of generation {follows.generation}, but the "
                     f"checkpoint lists it after {after}",

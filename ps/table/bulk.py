@@ -9,31 +9,31 @@ import numpy as np
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, index
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.capacity import make_room
 from trilith.ps.table.checks import check_rows
-from trilith.ps.table.room import make_room
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.table.rows import Rows
+    from trilith.ps.table.rows import TableRows
 
 _NO_STATE: F32 = np.empty(0, dtype=np.float32)
 
 
-def check_change(rows: Rows, change: TableDelta) -> None:
+def check_change(rows: TableRows, change: TableDelta) -> None:
     as_fids(change.removed)
     state = change.state if rows.with_state else np.empty((change.fids.size, 0), np.float32)
     check_rows(rows.spec.name, rows.layout, change.fids, change.weights, state, change.last_seen_s)
 
 
-def apply(rows: Rows, change: TableDelta) -> None:
+def apply(rows: TableRows, change: TableDelta) -> None:
     check_change(rows, change)
     rows.remove(change.removed)
     state = change.state if rows.with_state else _NO_STATE
     upsert(rows, change.fids, change.weights, state, change.last_seen_s)
 
 
-def load(rows: Rows, change: TableDelta, *, fresh: bool) -> None:
+def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
     """Implement Table.load. No epoch may be in the process of being sealed."""
     check_change(rows, change)
     counters = rows.arrays.counters
@@ -59,7 +59,7 @@ def load(rows: Rows, change: TableDelta, *, fresh: bool) -> None:
 
 
 def upsert(
-    rows: Rows, fids: U64, weights: F32, state: F32, last_seen_s: U32, *, mark: bool = True
+    rows: TableRows, fids: U64, weights: F32, state: F32, last_seen_s: U32, *, mark: bool = True
 ) -> None:
     """Implement Table.upsert. If `mark` is set, the rows count as changed in this epoch."""
     if state.size == 0 and rows.layout.state_width == 0:
@@ -82,7 +82,7 @@ def upsert(
     )
 
 
-def mark_changed(rows: Rows, fids: U64) -> None:
+def mark_changed(rows: TableRows, fids: U64) -> None:
     fids = as_fids(fids)
     room = rows.room_for_removals(fids.size)
     delta.mark_changed(rows.arrays, rows.layout, fids, rows.epoch, room)

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush
-    from trilith.ps.table.rows import Rows
+    from trilith.ps.table.rows import TableRows
 
 _NO_VALUES: F32 = np.empty(0, dtype=np.float32)
 _NO_OFFSETS: I64 = np.empty(0, dtype=np.int64)
 
 
-class Beside(NamedTuple):
+class KalmanState(NamedTuple):
     """The Kalman filter's extra state, as views of dense variables or as empty arrays.
 
     base_rate: float32[2]. gains: float32[2 * fields] (ps.kernels.examples). horizon: See RunningMean.
@@ -34,14 +34,14 @@ class Beside(NamedTuple):
     horizon: float
 
 
-NOTHING_BESIDE = Beside(_NO_VALUES, _NO_VALUES, 1.0)
+NO_KALMAN_STATE = KalmanState(_NO_VALUES, _NO_VALUES, 1.0)
 
 
 def learn_filtered(
-    rows: Rows,
+    rows: TableRows,
     examples: ExamplePush,
     variable: tuple[DenseSpec, F32, F32],
-    beside: Beside,
+    beside: KalmanState,
     *,
     now_s: int,
     salt: int,
@@ -95,7 +95,7 @@ def learn_filtered(
 
 
 def learn_stepwise(
-    rows: Rows,
+    rows: TableRows,
     examples: ExamplePush,
     variable: tuple[DenseSpec, F32, F32],
     *,

@@ -56,7 +56,7 @@ def commit(memory: npt.NDArray[Any], size_bytes: int) -> None:
             return
 
 
-def give_back(memory: U8, kept_bytes: int) -> None:
+def release_pages(memory: U8, kept_bytes: int) -> None:
     """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
     at = -(-kept_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     if at < memory.size:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.table.memory import commit, give_back, reserve
+from trilith.ps.table.memory import commit, release_pages, reserve
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
@@ -47,7 +47,7 @@ class RecycledMemory:
         if size_bytes < LEAST_BYTES:
             return np.empty(size_bytes, dtype=np.uint8)
         piece = self._piece(size_bytes)
-        give_back(piece, int(size_bytes * _MOST_SURPLUS))
+        release_pages(piece, int(size_bytes * _MOST_SURPLUS))
         # Create a new base array per loan, so that views reference it rather than the pooled piece.
         root = np.frombuffer(piece.data, dtype=np.uint8, count=size_bytes)
         weakref.finalize(root, self._spare.append, piece).atexit = False

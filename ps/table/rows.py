@@ -34,7 +34,7 @@ class Row:
     state: F32
 
 
-class Rows:
+class TableRows:
     """The internal state that Table shares with its sealing and bulk operations.
 
     arrays: The table's memory. A seal replaces the tuple, so do not cache it. reading: A stable read view.

@@ -14,7 +14,7 @@ from trilith.ps.table.recycling import RecycledMemory
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.table.rows import Rows
+    from trilith.ps.table.rows import TableRows
 
 
 class Sealing:
@@ -25,13 +25,13 @@ class Sealing:
 
     __slots__ = ("_memory", "_removed", "_rows")
 
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: TableRows) -> None:
         self._rows = rows
         self._memory = RecycledMemory()
         # The fids removed in the epoch being sealed, or None if no epoch is being sealed.
         self._removed: U64 | None = None
 
-    def refuse_while_sealing(self) -> None:
+    def reject_while_sealing(self) -> None:
         """Raise SealInProgressError if an epoch is being sealed."""
         if self._removed is not None:
             raise SealInProgressError(
@@ -40,7 +40,7 @@ class Sealing:
             )
 
     def begin(self) -> None:
-        self.refuse_while_sealing()
+        self.reject_while_sealing()
         rows = self._rows
         count = int(delta.count_marks(rows.arrays.touched, _words_of(rows.used)))
         rows.arrays = with_room(rows.arrays, count, rows.layout, self._memory)
@@ -73,14 +73,14 @@ class Sealing:
         self._memory.stock()
 
     def forget_changes(self) -> None:
-        self.refuse_while_sealing()
+        self.reject_while_sealing()
         rows = self._rows
         rows.drain_removals()
         rows.arrays.touched[: _words_of(rows.used)] = 0
         rows.epoch += np.uint32(1)
 
 
-def export(rows: Rows, *, with_overdue: bool) -> TableDelta:
+def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
     marks = np.zeros(_words_of(rows.used), dtype=np.uint64)
     clock_s = 0 if with_overdue else rows.clock_s
     count = delta.mark_live(rows.arrays, rows.layout, rows.policies, clock_s, marks)

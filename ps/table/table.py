@@ -12,19 +12,19 @@ from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.optimizers import FtrlProximal
 from trilith.ps.table import bulk, counts
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.capacity import excess_rows, make_room
 from trilith.ps.table.checks import check_examples, check_gradients, check_update
-from trilith.ps.table.examples import NOTHING_BESIDE, learn_filtered, learn_stepwise
+from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
 from trilith.ps.table.policies import slot_policies
-from trilith.ps.table.room import make_room, rows_too_many
-from trilith.ps.table.rows import Rows
+from trilith.ps.table.rows import TableRows
 from trilith.ps.table.sealing import Sealing, export
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64, Bool
-    from trilith.ps.block.block import TableDelta, TableTally
+    from trilith.ps.block.block import TableCounter, TableDelta
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate, TableStats
-    from trilith.ps.table.examples import Beside
+    from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
 
@@ -52,7 +52,7 @@ class Table:
         self._can_step_side_by_side = isinstance(spec.rule, FtrlProximal) and bool(
             (settings == settings[0]).all()
         )
-        self._rows = Rows(spec, policies, with_state=with_state)
+        self._rows = TableRows(spec, policies, with_state=with_state)
         self._sealing = Sealing(self._rows)
 
     def __len__(self) -> int:
@@ -93,7 +93,7 @@ class Table:
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError if the fids may not fit and eviction is off. Expired rows count as free."""
         if self.spec.on_full == "error":
-            rows_too_many(self._rows, fids, max(now_s, self._rows.clock_s))
+            excess_rows(self._rows, fids, max(now_s, self._rows.clock_s))
 
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
         """Raise ShapeError or TableFullError if the examples could not be trained on at now_s."""
@@ -131,7 +131,7 @@ class Table:
         if not n_missing:
             return 0, 0
         counters = rows.arrays.counters
-        admitted, refused = int(counters[index.ADMITTED]), int(counters[index.REFUSED])
+        admitted, rejected = int(counters[index.ADMITTED]), int(counters[index.REJECTED])
         push.push_missing(
             rows.arrays,
             rows.layout,
@@ -147,7 +147,7 @@ class Table:
             rows.capacity_rows,
             rows.room_for_removals(rows.most_removals(n_missing)),
         )
-        return int(counters[index.ADMITTED]) - admitted, int(counters[index.REFUSED]) - refused
+        return int(counters[index.ADMITTED]) - admitted, int(counters[index.REJECTED]) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply one optimizer step to each fid that has a row, and skip the others.
@@ -175,7 +175,7 @@ class Table:
         self,
         examples: ExamplePush,
         variable: tuple[DenseSpec, F32, F32],
-        beside: Beside = NOTHING_BESIDE,
+        beside: KalmanState = NO_KALMAN_STATE,
         *,
         now_s: int,
         salt: int = 0,
@@ -300,7 +300,7 @@ class Table:
         fresh: The caller guarantees that the fids are unique and new, which is faster.
         Raises SealInProgressError or ShapeError before any change, and TableFullError before writing any row.
         """
-        self._sealing.refuse_while_sealing()
+        self._sealing.reject_while_sealing()
         bulk.load(self._rows, change, fresh=fresh)
 
     def reserve_rows(self, rows: int) -> None:
@@ -319,13 +319,13 @@ class Table:
         """Discard the current epoch's change marks, and begin a new epoch. Raises SealInProgressError."""
         self._sealing.forget_changes()
 
-    def tally(self) -> TableTally:
+    def counter(self) -> TableCounter:
         """Return the table's counters of admitted, expired and evicted rows, and of rejected occurrences."""
-        return counts.tally(self._rows)
+        return counts.counter(self._rows)
 
-    def carry_on(self, tally: TableTally) -> None:
+    def carry_on(self, counter: TableCounter) -> None:
         """Set the table's counters, to continue from another table's."""
-        counts.carry_on(self._rows, tally)
+        counts.carry_on(self._rows, counter)
 
     def upsert(self, fids: U64, weights: F32, state: F32, last_seen_s: U32) -> None:
         """Insert or overwrite full rows: weights float32[n, width] and state float32[n, state_width].

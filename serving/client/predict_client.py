@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.tokens import OwnToken
+from trilith.base.rpc.tokens import ClientToken
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
@@ -55,7 +55,7 @@ class PredictClient(ServiceClient):
         receipts: Tell servers which responses were used, so that the others log no impressions. Disable this
             behind a proxy that spreads one connection over several servers.
         """
-        said = OwnToken(token)
+        said = ClientToken(token)
         super().__init__(
             targets,
             lambda target, clock: Upstream(target, said, tls, clock, receipts=receipts),
@@ -140,8 +140,8 @@ class PredictClient(ServiceClient):
         self, request: pb.PredictRequest, *, timeout_s: float | None = None
     ) -> pb.PredictResponse:
         """Send a prebuilt request (serving.requests) and return the raw response. Raises like predict()."""
-        answer: pb.PredictResponse = self._call("Predict", request, timeout_s)
-        return answer
+        respond: pb.PredictResponse = self._call("Predict", request, timeout_s)
+        return respond
 
     def explain(
         self,
@@ -166,10 +166,10 @@ class PredictClient(ServiceClient):
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""
-        answer: pb.GetModelResponse = self._call(
+        respond: pb.GetModelResponse = self._call(
             "GetModel", pb.GetModelRequest(model=model), timeout_s
         )
-        return answer
+        return respond
 
     def _predict(
         self,

@@ -15,7 +15,7 @@ from trilith.serving import predict_pb2_grpc as pb_grpc
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
-    from trilith.base.rpc.tokens import OwnToken
+    from trilith.base.rpc.tokens import ClientToken
 
 # The pause between batches. It limits the request rate, and delays an impression by at most this much.
 _PAUSE_S = 0.05
@@ -32,7 +32,7 @@ class ReceiptSender:
     nothing.
     """
 
-    def __init__(self, channel: grpc.Channel, token: OwnToken, clock: Clock) -> None:
+    def __init__(self, channel: grpc.Channel, token: ClientToken, clock: Clock) -> None:
         stub: Any = pb_grpc.ReceiptsStub(channel)
         self._report = stub.Report
         self._token = token
@@ -50,11 +50,11 @@ class ReceiptSender:
             return f"{self._prefix}{next(self._numbers):x}"
         return None
 
-    def note_response(self, request_id: str) -> None:
+    def record_response(self, request_id: str) -> None:
         """Record a response's request ID. A server that writes impressions always returns one."""
         self._has_request_ids = bool(request_id)
 
-    def note_reconnect(self) -> None:
+    def record_reconnect(self) -> None:
         """Forget what is known about the server: it may have restarted with other settings."""
         self._has_request_ids = self._takes_receipts = True
 

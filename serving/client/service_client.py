@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.clock import SystemClock
-from trilith.serving.client.roster import Roster
-from trilith.serving.client.upstream import ASK_ANOTHER
+from trilith.serving.client.server_list import ServerList
+from trilith.serving.client.upstream import FAILOVER_ERRORS
 from trilith.serving.errors import (
     BusyError,
     ConfigError,
@@ -66,7 +66,7 @@ class RetryBudget:
     def __init__(self) -> None:
         self._left = self.MOST
 
-    def answered(self) -> None:
+    def responded(self) -> None:
         """Credit the budget for a successful request."""
         self._left = min(self._left + self.SHARE, self.MOST)
 
@@ -117,7 +117,7 @@ class ServiceClient:
         self._rng = rng or random.Random()  # noqa: S311  # jitter, not a secret
         self._closed = threading.Event()
         self._budget = RetryBudget()
-        self._roster = Roster(targets, lambda target: connect(target, clock), refresh_s)
+        self._roster = ServerList(targets, lambda target: connect(target, clock), refresh_s)
 
     def __enter__(self) -> Self:
         return self
@@ -133,7 +133,7 @@ class ServiceClient:
     def _call(self, method: str, request: object, timeout_s: float | None) -> Any:
         """Try servers in turn until one responds or rejects the request, or the deadline passes."""
         deadline_s = self._clock.monotonic_s() + (timeout_s or self._timeout_s)
-        return self._ask_in_turn(method, request, deadline_s)
+        return self._request_in_turn(method, request, deadline_s)
 
     def _begin(self, method: str, request: object) -> BegunCall:
         """Send a request to the next server without waiting. _finish() returns the response."""
@@ -141,7 +141,9 @@ class ServiceClient:
         servers = self._roster.in_turn()
         for server in servers:
             with suppress(NoReplicaError):  # it was retired just now
-                call = server.ask_soon(method, request, self._patience_s(server, deadline_s))
+                call = server.request_soon(
+                    method, request, self._retry_timeout_s(server, deadline_s)
+                )
                 return BegunCall(method, request, deadline_s, call, server, servers)
         return BegunCall(method, request, deadline_s)
 
@@ -149,16 +151,16 @@ class ServiceClient:
         """Return the response to a begun request, failing over if needed. Raises like _call()."""
         if begun.call is not None:
             try:
-                answer = self._race(begun, self._hedge_after_s or self._timeout_s)
-            except ASK_ANOTHER:
+                respond = self._race(begun, self._hedge_after_s or self._timeout_s)
+            except FAILOVER_ERRORS:
                 if self._left_s(begun.deadline_s) <= 0.0:
                     raise
             else:
-                self._budget.answered()
-                return answer
-        return self._ask_in_turn(begun.method, begun.request, begun.deadline_s)
+                self._budget.responded()
+                return respond
+        return self._request_in_turn(begun.method, begun.request, begun.deadline_s)
 
-    def _ask_in_turn(self, method: str, request: object, deadline_s: float) -> Any:
+    def _request_in_turn(self, method: str, request: object, deadline_s: float) -> Any:
         rounds = 0
         while True:
             failure: PredictError = self._no_server()
@@ -166,15 +168,15 @@ class ServiceClient:
             servers = self._roster.in_turn()
             for server in servers:
                 try:
-                    answer = self._ask(server, servers, method, request, deadline_s)
-                except ASK_ANOTHER as error:
+                    respond = self._request(server, servers, method, request, deadline_s)
+                except FAILOVER_ERRORS as error:
                     failure = error
                     is_any_busy |= isinstance(error, BusyError)
                     if isinstance(error, PredictTimeoutError) and self._left_s(deadline_s) <= 0.0:
                         raise
                 else:
-                    self._budget.answered()
-                    return answer
+                    self._budget.responded()
+                    return respond
             rounds += 1
             # New servers may have appeared since the list was last refreshed successfully.
             is_outdated = self._roster.is_outdated
@@ -187,7 +189,7 @@ class ServiceClient:
             if is_last or (is_any_busy and not self._budget.take()) or self._closed.wait(wait_s):
                 raise failure
 
-    def _ask(
+    def _request(
         self,
         server: Upstream,
         others: Iterator[Upstream],
@@ -196,15 +198,15 @@ class ServiceClient:
         deadline_s: float,
     ) -> Any:
         """Send a request to one server, with hedging if it is enabled, and return the response."""
-        left_s = self._patience_s(server, deadline_s)
+        left_s = self._retry_timeout_s(server, deadline_s)
         if self._hedge_after_s is None:
             return self._accepted(server.ask(method, request, left_s), server)
-        call = server.ask_soon(method, request, left_s)
+        call = server.request_soon(method, request, left_s)
         return self._race(
             BegunCall(method, request, deadline_s, call, server, others), self._hedge_after_s
         )
 
-    def _patience_s(self, server: Upstream, deadline_s: float) -> float:
+    def _retry_timeout_s(self, server: Upstream, deadline_s: float) -> float:
         """Return the timeout for one attempt on a server."""
         left_s = self._left_s(deadline_s)
         if not server.is_connected and len(self._roster) > 1:
@@ -214,24 +216,24 @@ class ServiceClient:
     def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
         """Wait for a begun request, hedging to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
-        asked, winner = {begun.call: begun.server}, None
+        requested, winner = {begun.call: begun.server}, None
         try:
-            winner, answer = self._first_answer(begun, hedge_after_s, asked)
-            return answer
+            winner, respond = self._first_response(begun, hedge_after_s, requested)
+            return respond
         finally:
-            for call, server in asked.items():
+            for call, server in requested.items():
                 server.settle(call, used=call is winner)
 
-    def _first_answer(
-        self, begun: BegunCall, hedge_after_s: float, asked: dict[Any, Upstream]
+    def _first_response(
+        self, begun: BegunCall, hedge_after_s: float, requested: dict[Any, Upstream]
     ) -> tuple[Any, Any]:
-        """Return the first call that succeeds, and its response. Add the hedged calls to `asked`."""
+        """Return the first call that succeeds, and its response. Add the hedged calls to `requested`."""
         done: queue.SimpleQueue[Any] = queue.SimpleQueue()
         begun.call.add_done_callback(done.put)
         failure: PredictError | None = None
         left_s = self._left_s(begun.deadline_s)
         wait_s, ended = min(hedge_after_s, left_s), 0
-        while ended < len(asked):
+        while ended < len(requested):
             try:
                 call = done.get(timeout=max(wait_s, 0.0))
             except queue.Empty:
@@ -240,28 +242,28 @@ class ServiceClient:
                 with suppress(NoReplicaError):
                     if other is not None:
                         left_now_s = self._left_s(begun.deadline_s)
-                        hedge = other.ask_soon(begun.method, begun.request, left_now_s)
-                        asked[hedge] = other
+                        hedge = other.request_soon(begun.method, begun.request, left_now_s)
+                        requested[hedge] = other
                         hedge.add_done_callback(done.put)
                 continue
-            by, ended = asked[call], ended + 1
+            by, ended = requested[call], ended + 1
             try:
                 return call, self._accepted(call.result(), by)
             except grpc.FutureCancelledError:
                 failure = NoReplicaError("the client was closed", by.target)
             except grpc.RpcError as error:
                 failure = by.error_of(error)
-                if not isinstance(failure, ASK_ANOTHER):
+                if not isinstance(failure, FAILOVER_ERRORS):
                     break
             except NoReplicaError as error:
                 failure = error
-        target = asked[begun.call].target
+        target = requested[begun.call].target
         raise failure or PredictTimeoutError("no response within the deadline", target)
 
-    def _accepted(self, answer: Any, server: Upstream) -> Any:
+    def _accepted(self, respond: Any, server: Upstream) -> Any:
         """Return the response if it is usable, or raise NoReplicaError to try another server."""
         del server
-        return answer
+        return respond
 
     def _left_s(self, deadline_s: float) -> float:
         return max(deadline_s - self._clock.monotonic_s(), 0.0)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from trilith.base.rpc.addresses import why_unreached
+from trilith.base.rpc.addresses import explain_connection_failure
 from trilith.base.rpc.tls import open_channel
 from trilith.serving import predict_pb2 as pb
 from trilith.serving import predict_pb2_grpc as pb_grpc
@@ -31,15 +31,15 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
-    from trilith.base.rpc.tokens import OwnToken
+    from trilith.base.rpc.tokens import ClientToken
 
 
 class Service(NamedTuple):
-    """A gRPC service to call. max_answer_bytes defaults to gRPC's own response size limit."""
+    """A gRPC service to call. max_response_bytes defaults to gRPC's own response size limit."""
 
     descriptor: ServiceDescriptor
     stub: Callable[[grpc.Channel], Any]
-    max_answer_bytes: int = 4 << 20
+    max_response_bytes: int = 4 << 20
 
 
 PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], pb_grpc.PredictStub)
@@ -79,13 +79,13 @@ _ERRORS: dict[grpc.StatusCode, type[PredictError]] = {
 _BROKEN = ("RST_STREAM", "Stream removed", "Socket closed", "Connection reset")
 
 # How gRPC reports HTTP/2's REFUSED_STREAM, which an overloaded server sends (base.rpc.stream_window).
-_REFUSED_STREAM = "RST_STREAM with error code 7"
+_REJECTED_STREAM = "RST_STREAM with error code 7"
 
 # How gRPC indicates, at either end, that RESOURCE_EXHAUSTED is about the message size.
 _TOO_LARGE = "larger than max"
 
 # Errors specific to one server, after which another server may succeed.
-ASK_ANOTHER = (NoReplicaError, PredictTimeoutError, BusyError)
+FAILOVER_ERRORS = (NoReplicaError, PredictTimeoutError, BusyError)
 
 # The methods whose responses become impressions.
 _SHOWING = ("Predict", "Recommend")
@@ -108,7 +108,7 @@ class Upstream:
     def __init__(
         self,
         target: str,
-        token: OwnToken,
+        token: ClientToken,
         tls: Tls | None,
         clock: Clock,
         service: Service = PREDICT,
@@ -119,7 +119,7 @@ class Upstream:
         self.target = target
         self._clock = clock
         self._token = token
-        limit = ("grpc.max_receive_message_length", service.max_answer_bytes)
+        limit = ("grpc.max_receive_message_length", service.max_response_bytes)
         self._channel = open_channel(target, tls, (*_OPTIONS, limit))
         self._service = service.descriptor.full_name
         stub = service.stub(self._channel)
@@ -127,13 +127,13 @@ class Upstream:
             method.name: getattr(stub, method.name) for method in service.descriptor.methods
         }
         self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
-        # The receipts of the calls of ask_soon() that are not settled yet.
+        # The receipts of the calls of request_soon() that are not settled yet.
         self._unsettled: dict[Any, str | None] = {}
         self._lock = threading.Lock()
         self._is_serving = False
         self._has_failed = False
         self._benched_until_s: float | None = None
-        self._under_way = 0
+        self._in_flight = 0
         self._retired = False
         self._closed = False
         self._closing = threading.Event()
@@ -170,7 +170,7 @@ class Upstream:
             self._end()
         raise failure
 
-    def ask_soon(self, method: str, request: object, timeout_s: float) -> Any:
+    def request_soon(self, method: str, request: object, timeout_s: float) -> Any:
         """Start a request and return its gRPC future, whose errors error_of() converts.
 
         Always pass the future to settle(). Raises NoReplicaError if the request cannot be started.
@@ -185,7 +185,7 @@ class Upstream:
         return call
 
     def settle(self, call: Any, *, used: bool) -> None:
-        """Finish a call from ask_soon(): cancel it if needed, and report whether its response was used."""
+        """Finish a call from request_soon(): cancel it if needed, and report whether its response was used."""
         call.cancel()
         if call in self._unsettled:
             self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
@@ -204,9 +204,9 @@ class Upstream:
         if self._receipts is None:
             return
         if isinstance(used, pb.PredictResponse):
-            self._receipts.note_response(used.request_id)
+            self._receipts.record_response(used.request_id)
         elif used is not None and used.items:
-            self._receipts.note_response(used.prediction.request_id)
+            self._receipts.record_response(used.prediction.request_id)
         if receipt is not None:
             self._receipts.send(receipt, used=used is not None)
 
@@ -216,7 +216,7 @@ class Upstream:
         call: Any = error
         code: grpc.StatusCode = call.code()
         details: str = call.details() or ""
-        if _REFUSED_STREAM in details:
+        if _REJECTED_STREAM in details:
             code = grpc.StatusCode.RESOURCE_EXHAUSTED
         kind = _ERRORS.get(code, PredictError)
         if code in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN) and any(
@@ -228,10 +228,10 @@ class Upstream:
         if kind is BusyError:
             busy_until_s = self._clock.monotonic_s() + _BUSY_S
             self._benched_until_s = max(self._benched_until_s or busy_until_s, busy_until_s)
-        elif kind in ASK_ANOTHER:
+        elif kind in FAILOVER_ERRORS:
             self.bench()
         reason = f"{code.name}: {details}"
-        if why := why_unreached(details):
+        if why := explain_connection_failure(details):
             reason = (
                 f"cannot reach the server ({why}); check that it is running at this address, and uses "
                 "TLS if this client does"
@@ -249,7 +249,7 @@ class Upstream:
         """Close the connection once the requests in flight have finished."""
         with self._lock:
             self._retired = True
-            is_idle = self._closed = self._under_way == 0
+            is_idle = self._closed = self._in_flight == 0
         if is_idle:
             self.close()
 
@@ -266,12 +266,12 @@ class Upstream:
         with self._lock:
             if self._closed:
                 raise NoReplicaError("the server was removed from the list", self.target)
-            self._under_way += 1
+            self._in_flight += 1
 
     def _end(self) -> None:
         with self._lock:
-            self._under_way -= 1
-            is_over = self._retired and self._under_way == 0
+            self._in_flight -= 1
+            is_over = self._retired and self._in_flight == 0
             self._closed |= is_over
         if is_over:
             # The last receipts may take a second, which the caller must not wait for.
@@ -283,22 +283,24 @@ class Upstream:
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():
             try:
-                for answer in stub.Watch(wanted, wait_for_ready=True):
-                    self._note(serving=answer.status == health_pb2.HealthCheckResponse.SERVING)
+                for respond in stub.Watch(wanted, wait_for_ready=True):
+                    self._record(serving=respond.status == health_pb2.HealthCheckResponse.SERVING)
             except grpc.RpcError as error:
                 call: Any = error
                 if call.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    self._note(serving=True)  # a server without the health service is simply tried
+                    self._record(
+                        serving=True
+                    )  # a server without the health service is simply tried
                     return
             except ValueError:  # gRPC raises this for a closed channel
                 return
-            self._note(serving=False)
+            self._record(serving=False)
             self._closing.wait(_WATCH_AGAIN_S)
 
-    def _note(self, *, serving: bool) -> None:
+    def _record(self, *, serving: bool) -> None:
         self._is_serving = serving
         self._has_failed = not serving
         if serving:
             self._benched_until_s = None
         elif self._receipts is not None:
-            self._receipts.note_reconnect()
+            self._receipts.record_reconnect()

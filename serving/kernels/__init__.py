@@ -1,1 +1,1 @@
-"""Kernels of serving: reading requests, and finding, copying and writing rows while others read."""
+"""Numba kernels that decode requests, and read, write and search a replica's rows."""

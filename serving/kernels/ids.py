@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I32, I64, U8, U64, Int
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel, seldom
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel, out_of_line
 from trilith.model.kernels.fids import fid_of_text, integer_identity
 from trilith.serving.kernels.wire import CANDIDATES, INTEGER, NOTHING, SIZE, TEXT, read_cells
 
@@ -26,7 +26,7 @@ def _fid(
     return prefix | missing, kind != NOTHING
 
 
-@seldom
+@out_of_line
 def _fids_of_cells(
     body: U8,
     kinds: U8,
@@ -65,7 +65,7 @@ def _fids_of_cells(
     return shared
 
 
-REFUSED, UNUSUAL = -2, -1
+REJECTED, UNUSUAL = -2, -1
 
 
 @called_with(read_only="body")
@@ -87,14 +87,14 @@ def read_features(
 ) -> int:
     """Parse a request with read_cells() and compute its feature IDs, those of context features first.
 
-    Returns the number of context features, REFUSED if read_cells() fails, or UNUSUAL if a value needs the
+    Returns the number of context features, REJECTED if read_cells() fails, or UNUSUAL if a value needs the
     slow path (such as a string over 240 bytes). columns, prefixes: Each feature's column and slot prefix.
     missing: The identity of a missing value. aliases: See fids_of_texts. order: int64[features], set to the
         output order. fids: uint64[>= features * size], one per context feature, then `size` per other
         feature.
     """
     if not read_cells(body, outline, names, starts, kinds, words, origins):
-        return REFUSED
+        return REJECTED
     size = outline[SIZE]
     return _fids_of_cells(
         body, kinds, words, origins, size, columns, prefixes, missing, aliases, order, fids

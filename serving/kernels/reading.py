@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
-from trilith.base.jit.decorators import brief_kernel, inlined, kernel, seldom
+from trilith.base.jit.decorators import brief_kernel, inlined, kernel, out_of_line
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.serving.kernels.intrinsics import (
     fence_acquire,
@@ -81,7 +81,7 @@ def _read_slot(
     return result if load_acquire(arrays.entries, place) == entry else _CHANGED
 
 
-@seldom
+@out_of_line
 def _read_one(
     arrays: RowArrays,
     form: RowFormat,

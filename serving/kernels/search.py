@@ -65,21 +65,21 @@ def _replace_least(scores: F32, places: I64, score: np.float32, place: Int) -> N
 
 @kernel
 def best_products(
-    tiles: F32, taste: F32, allowed: Bool, sums: F32, scores: F32, places: I64
+    tiles: F32, user_vector: F32, allowed: Bool, sums: F32, scores: F32, places: I64
 ) -> None:
     """Find the top-k allowed items by bias + dot(user embedding, item embedding), in no particular order.
 
-    tiles: flat float32[tiles, 1 + dim, TILE], the item biases and embeddings. taste: float32[dim], the user
+    tiles: flat float32[tiles, 1 + dim, TILE], the item biases and embeddings. user_vector: float32[dim], the user
         embedding. allowed: bool[tiles * TILE]. sums: float32[TILE], scratch. scores: float32[k], initially
         -inf. places: int64[k], the item indices; unused entries are left unchanged.
     """
-    dim = taste.shape[0]
+    dim = user_vector.shape[0]
     for first in range(0, allowed.shape[0], TILE):
         at = first * (1 + dim)
         for lane in range(0, TILE, 16):
             copy_16_floats(sums, lane, tiles, at + lane)
         for d in range(dim):
-            weight = load(taste, d)
+            weight = load(user_vector, d)
             for lane in range(0, TILE, 16):
                 add_16_floats(sums, lane, weight, tiles, at + (1 + d) * TILE + lane)
         least, better = load(scores, 0), np.int32(0)

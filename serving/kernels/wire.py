@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import I32, I64, U8, Int
-from trilith.base.jit.decorators import brief_kernel, called_with, inlined, seldom
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, out_of_line
 from trilith.ps.kernels.intrinsics import load_bytes
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
@@ -57,7 +57,7 @@ def _span(body: U8, at: Int, end: Int) -> tuple[Int, Int]:
     return begin, begin + np.int64(length)
 
 
-@seldom
+@out_of_line
 def _is_long_utf8(body: U8, at: Int, end: Int) -> bool:
     """Return whether body[at:end] is valid UTF-8 (RFC 3629)."""
     while at < end:
@@ -253,33 +253,33 @@ def _read_entry(
     body: U8, at: Int, end: Int, names: U8, starts: I32, guess: Int
 ) -> tuple[Int, Int, Int]:
     """Parse a name-to-value map entry into (column, cell type, word). The column is -1 on failure."""
-    refused = np.int64(-1), np.int64(0), np.int64(0)
+    rejected = np.int64(-1), np.int64(0), np.int64(0)
     if at >= end or body[at] != 0x0A:
-        return refused
+        return rejected
     begin, at = _span(body, at + 1, end)
     if begin < 0 or at >= end or body[at] != 0x12:
-        return refused
+        return rejected
     column = _column_of(body, begin, at, names, starts, guess)
     begin, after = _span(body, at + 1, end)
     if column < 0 or begin < 0 or after != end or begin >= after:
-        return refused
+        return rejected
     tag = body[begin]
     if tag == 0x0A:  # string
         first, last = _span(body, begin + 1, after)
         if first < 0 or last != after or not _is_text(body, first, last):
-            return refused
+            return rejected
         return column, np.int64(TEXT), first << 32 | last
     if tag == 0x10:  # int
         value, last = _varint(body, begin + 1, after)
         if last != after:
-            return refused
+            return rejected
         return column, np.int64(INTEGER), np.int64(value)
     if tag == 0x19 and after - begin == 9:  # number
         return column, np.int64(NUMBER), np.int64(load_bytes(body, begin + 1))
-    return refused
+    return rejected
 
 
-@seldom
+@out_of_line
 def read_cells(
     body: U8, outline: I64, names: U8, starts: I32, kinds: U8, words: I64, origins: U8
 ) -> bool:

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 from trilith.base.forking import start_fork_server
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.early_fork import ForkedProcess, take_forked
-from trilith.serving.multiprocess.process_messages import Failed
+from trilith.serving.multiprocess.process_messages import StartFailed
 
 if TYPE_CHECKING:
     import socket
     import subprocess
 
     from trilith.base.process_channel import ProcessChannel
-    from trilith.serving.multiprocess.answering import AnsweringSpec
+    from trilith.serving.multiprocess.child import ServingProcessSpec
 
     _Process = subprocess.Popen[bytes] | ForkedProcess
 
@@ -30,9 +30,9 @@ _HUNG_S = 5.0
 class ForkClient:
     """Starts request-serving processes through a fork server, which it restarts if it dies. Thread-safe."""
 
-    def __init__(self, spec: AnsweringSpec) -> None:
+    def __init__(self, spec: ServingProcessSpec) -> None:
         self._spec = spec
-        self._asking = threading.Lock()
+        self._requesting = threading.Lock()
         self._channel: ProcessChannel | None = None
         self._process: _Process | None = None
         self._stopped = False
@@ -48,7 +48,7 @@ class ForkClient:
 
         Raises ServerStartError on failure.
         """
-        with self._asking:
+        with self._requesting:
             channel = self._channel or self._begin()
             hangs = threading.Timer(_HUNG_S, self._kill)
             hangs.daemon = True
@@ -69,7 +69,7 @@ class ForkClient:
         """Stop the fork server, if it is running. No more processes can be forked afterward."""
         self._stopped = True
         self._kill()  # unblocks any thread that waits for a reply
-        with self._asking:
+        with self._requesting:
             self._forget()
 
     def _begin(self) -> ProcessChannel:
@@ -82,15 +82,15 @@ class ForkClient:
         try:
             channel.send(sys.path)
             channel.send(self._spec)
-            answer = channel.receive()[0]
+            respond = channel.receive()[0]
         except (OSError, EOFError) as error:
-            answer = Failed(f"the fork server exited immediately ({error})")
+            respond = StartFailed(f"the fork server exited immediately ({error})")
         except Exception as error:  # noqa: BLE001  # whatever pickle raises for what it cannot take
-            answer = Failed(f"{type(error).__name__}: {error}")
-        if isinstance(answer, Failed):
+            respond = StartFailed(f"{type(error).__name__}: {error}")
+        if isinstance(respond, StartFailed):
             self._forget()
             raise ServerStartError(
-                f"cannot start the serving processes: {answer.reason}. Custom feature functions must be "
+                f"cannot start the serving processes: {respond.reason}. Custom feature functions must be "
                 "defined in an importable module, not in the main script; otherwise set "
                 "serve.processes: 1"
             )
@@ -102,7 +102,7 @@ class ForkClient:
     def _replace(self, process: _Process) -> None:
         """Restart the fork server as soon as it dies, so that the next fork need not wait for seconds."""
         process.wait()
-        with self._asking:
+        with self._requesting:
             if self._stopped or self._process is not process:
                 return
             logger.warning("the fork server for serving processes died; starting a replacement")

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from trilith.base.forking import serve_forks
-from trilith.serving.multiprocess.answering import answer, rehearse
-from trilith.serving.multiprocess.process_messages import Failed
+from trilith.serving.multiprocess.child import respond, warm_up_model
+from trilith.serving.multiprocess.process_messages import StartFailed
 
 if TYPE_CHECKING:
     from trilith.base.process_channel import ProcessChannel
-    from trilith.serving.multiprocess.answering import AnsweringSpec
+    from trilith.serving.multiprocess.child import ServingProcessSpec
 
 logger = logging.getLogger(__name__)
 
@@ -22,21 +22,21 @@ logger = logging.getLogger(__name__)
 def serve(channel: ProcessChannel | None = None) -> None:
     """Warm up for the spec that the parent sends, then fork a serving process on each request."""
     pa.set_memory_pool(pa.system_memory_pool())  # Arrow's own pool takes 4 MB for the first byte
-    specs: list[AnsweringSpec] = []
+    specs: list[ServingProcessSpec] = []
 
-    def prepare(spec: AnsweringSpec | Exception) -> Failed | None:
+    def prepare(spec: ServingProcessSpec | Exception) -> StartFailed | None:
         try:
             if isinstance(spec, Exception):
                 raise spec  # noqa: TRY301
-            rehearse(spec)
+            warm_up_model(spec)
         except Exception as error:
             logger.exception("serving processes cannot start")
-            return Failed(f"{type(error).__name__}: {error}")
+            return StartFailed(f"{type(error).__name__}: {error}")
         specs.append(spec)
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children as soon as they exit
         return None
 
-    serve_forks(prepare, lambda own: answer(own, specs[0]), channel)
+    serve_forks(prepare, lambda own: respond(own, specs[0]), channel)
 
 
 if __name__ == "__main__":

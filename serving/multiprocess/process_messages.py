@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Memories:
+class SharedSegments:
     """Announces the attached shared-memory files by their numbers, which a later ServedSet refers to."""
 
     numbers: Sequence[int]
@@ -64,21 +64,21 @@ class Serving:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class StartFailed:
     """Reports that the process cannot start or cannot listen."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class MetricsReport:
     """The process's cumulative metrics."""
 
     metrics: Sequence[Metric]
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class ImpressionBatch:
     """Impressions for the parent process to write. It replies with Written."""
 
     records: pa.RecordBatch

@@ -39,7 +39,7 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
 
     The set keeps ownership of the descriptors. Raises TypeError if a table is not in shared memory.
     """
-    told: list[SharedShard] = []
+    reported: list[SharedShard] = []
     files: dict[int, int] = {}
     for shard in shards.present():
         rows: dict[str, SharedRows] = {}
@@ -48,8 +48,8 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
                 raise TypeError(f"table {name} is not in shared memory")
             rows[name] = SharedRows(store.table, store.memory.number)
             files[store.memory.number] = store.memory.fd
-        told.append(SharedShard(rows, shard.dense, shard.version))
-    return told, files
+        reported.append(SharedShard(rows, shard.dense, shard.version))
+    return reported, files
 
 
 class AttachedRows:
@@ -58,12 +58,12 @@ class AttachedRows:
     def __init__(self) -> None:
         self._readers: dict[int, RowReader] = {}
 
-    def shard_set(self, told: list[SharedShard], files: Mapping[int, int]) -> ShardSet:
+    def shard_set(self, reported: list[SharedShard], files: Mapping[int, int]) -> ShardSet:
         """Build a shard set from the output of shared(). `files` must include all new memory segments."""
         readers: dict[int, RowReader] = {}
         shards: list[ReplicaShard] = []
         stores: dict[str, TableStores] = {}
-        for shard in told:
+        for shard in reported:
             here: dict[str, RowReader] = {}
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)

@@ -10,7 +10,7 @@ import socket
 from contextlib import ExitStack, suppress
 
 from trilith.base.process_channel import maker_of
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError, take_over, why_unavailable
 from trilith.serving.server.port_claims import claim_first
 
@@ -51,7 +51,7 @@ class SharedPort:
         except (OSError, PortUnavailableError) as error:
             self.release()
             raise PortUnavailableError(
-                f"{joined(host, self.port)} cannot be listened on: another replica is serving there"
+                f"{join_host_port(host, self.port)} cannot be listened on: another replica is serving there"
             ) from error
 
     def announce(self) -> None:
@@ -65,19 +65,19 @@ class SharedPort:
             self._sockets.pop().close()
 
 
-def is_answered(host: str, port: int, *, not_by: int = 0) -> bool:
+def is_served(host: str, port: int, *, not_by: int = 0) -> bool:
     """Return whether a replica has announced that it is serving a port.
 
     not_by: The ID of a dying process to ignore. It keeps its name briefly after its channels close.
     """
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
-        asking.setblocking(False)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as requesting:
+        requesting.setblocking(False)
         with suppress(OSError):
-            asking.connect(_name_of(host, port))
-            return maker_of(asking) != not_by
+            requesting.connect(_name_of(host, port))
+            return maker_of(requesting) != not_by
     return False
 
 
 def _name_of(host: str, port: int) -> bytes:
     """Return an abstract socket name, which disappears with the process that holds it."""
-    return f"\0trilith-replica/{joined(host, port)}".encode()
+    return f"\0trilith-replica/{join_host_port(host, port)}".encode()

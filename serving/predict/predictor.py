@@ -28,7 +28,7 @@ from trilith.serving.exploration.policies import Explore, Thompson, choose
 from trilith.serving.exploration.uncertainty import uncertainty
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
-from trilith.serving.prediction import ExplainedPrediction, Known, Prediction
+from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
-    from trilith.serving.predict.direct import RequestFeatures
+    from trilith.serving.predict.fast_path import RequestFeatures
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
@@ -164,11 +164,11 @@ class Predictor:
         try:
             candidates, context = self.spec.with_computed(query.candidates, query.context)
             extracted = self.spec.extract(
-                candidates, event_ts_us, context, max_ids=query.max_ids, asked=True
+                candidates, event_ts_us, context, max_ids=query.max_ids, requested=True
             )
         except ModelError as error:
             raise BadRequestError(str(error)) from error
-        if extracted.rejections and not query.made_up:
+        if extracted.rejections and not query.synthetic:
             raise _unusable(extracted, candidates, context or query.context)
         return self.completed(
             Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
@@ -194,7 +194,9 @@ class Predictor:
 
     def with_known(self, found: Prediction, batch: Batch) -> Prediction:
         """Attach the batch's stateful feature values to a prediction, for the impression log."""
-        return replace(found, known=Known(self.spec, batch)) if self.spec.is_live else found
+        return (
+            replace(found, known=ServedFeatures(self.spec, batch)) if self.spec.is_live else found
+        )
 
     def predict_batch(self, batch: Batch) -> Prediction:
         """Score each example of a batch whose features are already extracted.
@@ -265,7 +267,7 @@ class Predictor:
         weights = self.weights.read({table: lookup.fids for table, lookup in found.items()})
         return Inputs(batch, found, weights.rows, weights.dense), weights
 
-    def rehearse(self) -> Prediction:
+    def warm_up_model(self) -> Prediction:
         """Warm up prediction, explanation and exploration, so that no request waits for compilation.
 
         The replica must be ready. Raises the same errors as predict().
@@ -278,7 +280,7 @@ class Predictor:
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)
             context = pa.RecordBatch.from_arrays(columns, names=list(self.fields))
-            query = Query(one, context, self._clock.now_us(), made_up=True)
+            query = Query(one, context, self._clock.now_us(), synthetic=True)
             prediction = self.predict(query)
         self.explain(query)
         with suppress(BadRequestError):  # raised if the model has no uncertainty estimates

@@ -36,14 +36,14 @@ class Query:
 
     candidates: One row per candidate. context: One shared row. event_ts_us: The time of the prediction.
     max_ids: A limit on the total number of feature IDs.
-    made_up: True for a synthetic warm-up query, whose invalid values are not rejected.
+    synthetic: True for a synthetic warm-up query, whose invalid values are not rejected.
     """
 
     candidates: pa.RecordBatch
     context: pa.RecordBatch
     event_ts_us: int
     max_ids: int | None = None
-    made_up: bool = False
+    synthetic: bool = False
 
     @property
     def size(self) -> int:

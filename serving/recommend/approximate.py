@@ -24,7 +24,7 @@ _LEAST_PROBED = 16
 _SAMPLE = 40
 
 
-class Groups:
+class IvfIndex:
     """An IVF index of a catalog's first len() positions, including free ones. One writer, many readers."""
 
     def __init__(self, items: Items) -> None:
@@ -63,11 +63,11 @@ class Groups:
             with self._lock:
                 self._index.update_vectors(places, factors)
 
-    def best(self, taste: F32, k: int) -> I64:
+    def best(self, user_vector: F32, k: int) -> I64:
         """Return the positions of approximately the top k items, best first."""
         self._faiss.omp_set_num_threads(1)  # applies to the calling thread
         with self._lock:
-            places: I64 = self._index.search(np.append(np.float32(1), taste)[None], k)[1][0]
+            places: I64 = self._index.search(np.append(np.float32(1), user_vector)[None], k)[1][0]
         return places[places >= 0]
 
     def _factors(self, items: Items, places: I64) -> F32:

@@ -35,11 +35,11 @@ class Items(NamedTuple):
         """Return the bias and embedding of the items at `places`, as float32[n, 1 + dim]."""
         return self.tiles[places // TILE, :, places % TILE]
 
-    def best(self, taste: F32, k: int, allowed: Bool) -> I64:
+    def best(self, user_vector: F32, k: int, allowed: Bool) -> I64:
         """Return the positions of the exact top k allowed items, best first."""
         scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
         sums = np.empty(TILE, np.float32)
-        best_products(self.tiles.reshape(-1), taste, allowed, sums, scores, places)
+        best_products(self.tiles.reshape(-1), user_vector, allowed, sums, scores, places)
         places = places[np.argsort(-scores, kind="stable")]
         return places[places >= 0]
 
@@ -68,7 +68,7 @@ def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
     )
 
 
-class Catalog:
+class ItemCatalog:
     """The catalog of recommendable items. Any thread may read `items`, where each keeps its position."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
@@ -109,7 +109,7 @@ class Catalog:
         self._places.remove(fids)
         self._free += places.tolist()
 
-    def rehearse_changes(self) -> None:
+    def warm_up_model_changes(self) -> None:
         """Compile the change-detection kernel by running it on a small table."""
         RowChanges(self._places, 0).since_last()
 

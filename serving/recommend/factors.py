@@ -1,7 +1,7 @@
 """Approximate any model for retrieval: logit = bias(item) + user(context) . embedding(item) + a constant.
 
 The bias is what the item, its attributes and its statistics add to the logit for an unknown user. Its
-embedding is the sum of their embeddings. The user vector (`taste`) is the logit's extra slope along each
+embedding is the sum of their embeddings. The user vector (`user_vector`) is the logit's extra slope along each
 embedding axis for this context. All are measured with forward(). This is exact for logistic regression and
 FMs, except for context-item crosses and statistics, and is a first-order approximation of layers.
 """
@@ -114,7 +114,7 @@ class Factoriser:
                 factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
         return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
 
-    def taste(self, context: Batch) -> F32:
+    def user_vector(self, context: Batch) -> F32:
         """Return the user vector (float32[dim]) of a completed example that has no item."""
         dim, table = self.dim, self.item.table
         if not dim:

@@ -11,7 +11,7 @@ import pyarrow as pa
 from trilith.model.features import FidFeature
 from trilith.model.features.entries import identities
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, exact_numbers
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.recommend.factors import attributes_of_items, remainder_of
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _MOST_FILTERS = 32
 
 
-class Filter(NamedTuple):
+class AttributeFilter(NamedTuple):
     """A condition on one attribute, in the representation of serving.recommend.factors.attributes_in().
 
     any_of, none_of: Sorted values, where NaN means unknown. at_least, at_most: One bound each. An empty array
@@ -42,7 +42,7 @@ class Filter(NamedTuple):
     at_most: Values
 
 
-def passes(filters: Sequence[Filter], attributes: Mapping[str, F64], among: Bool) -> Bool:
+def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool) -> Bool:
     """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
     for one in filters:
         values: Values = attributes[one.feature]
@@ -70,7 +70,7 @@ def _is_in(values: Values, ascending: Values) -> Bool:
     return found | np.isnan(values) if np.isnan(ascending[-1]) else found
 
 
-def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Filter]:
+def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:
     """Parse and validate a request's filters. Raises BadRequestError."""
     if len(messages) > _MOST_FILTERS:
         raise BadRequestError(
@@ -89,7 +89,7 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Filter]
     return [_filter(one, by_name[one.feature], spec) for one in messages]
 
 
-def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Filter:
+def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> AttributeFilter:
     least = [message.at_least] if message.HasField("at_least") else []
     most = [message.at_most] if message.HasField("at_most") else []
     if not (least or most or message.any_of or message.none_of):
@@ -103,7 +103,7 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Filter:
     given += [np.array(least), np.array(most)]
     sizes = np.abs(np.concatenate(given).real)
     is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
-    return Filter(feature.name, *(one + 0j if is_large else one.real for one in given))
+    return AttributeFilter(feature.name, *(one + 0j if is_large else one.real for one in given))
 
 
 def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
@@ -111,7 +111,7 @@ def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Valu
     if not texts:
         return np.empty(0)
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
-    rows = Rows(columns, np.zeros(len(texts), np.int64), spec.missing)
+    rows = InputRows(columns, np.zeros(len(texts), np.int64), spec.missing)
     if isinstance(feature, FidFeature):
         return identities(feature.extract(rows, {}).fids).astype(np.float64)
     unreadable = rows.numbers(feature.name, feature.columns[0]).unreadable

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.errors import MissingExtraError
-from trilith.model.fids import identify_nothing
+from trilith.model.fids import is_anonymous
 from trilith.ps.state.names import (
     MOST_NAME_BYTES,
     has_overlong_name,
     have_whole_names,
     name_tables_in,
 )
-from trilith.serving.recommend.approximate import Groups
-from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.approximate import IvfIndex
+from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
 from trilith.serving.replica.row_store import RowChanges
 
@@ -42,7 +42,7 @@ _MOVES = 8
 
 def are_items(fids: U64, weights: WeightSource) -> Bool:
     """Return a mask of the recommendable IDs: those with a complete stored name that are not placeholders."""
-    return have_whole_names(fids, partial(read_rows, weights)) & ~identify_nothing(fids)
+    return have_whole_names(fids, partial(read_rows, weights)) & ~is_anonymous(fids)
 
 
 def read_rows(weights: WeightSource, table: str, fids: U64) -> F32:
@@ -56,9 +56,9 @@ class CatalogKeeper:
         self._replica = predictor.replica
         self._factoriser = Factoriser(predictor)
         self._exact_up_to = exact_up_to
-        self.catalog = Catalog(self._factoriser.dim, attribute_names(predictor.spec))
-        self.groups: Groups | None = None
-        self._next_groups: Groups | None = None
+        self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
+        self.groups: IvfIndex | None = None
+        self._next_groups: IvfIndex | None = None
         self._moves = 0
         self._watched: dict[RowReader, RowChanges] = {}
         self._learned: object = None
@@ -141,7 +141,7 @@ class CatalogKeeper:
             if groups is not None and size < 2 * groups.began_with and self._moves < _MOVES * size:
                 return False
             try:
-                self._next_groups, self._moves = Groups(items), 0
+                self._next_groups, self._moves = IvfIndex(items), 0
             except MissingExtraError as error:
                 logger.warning("using exact search over all %d items: %s", size, error)
                 self._exact_up_to = None

@@ -16,7 +16,7 @@ from trilith.model.assemble import select
 from trilith.model.fids import slot_prefix
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
-from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
 from trilith.serving.recommend.filters import filters_of, passes, values_of
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
-    from trilith.serving.recommend.filters import Filter
+    from trilith.serving.recommend.filters import AttributeFilter
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ _AFTER_FAILURE_S = 5.0
 _SPARE = 8
 
 
-class Best(NamedTuple):
+class TopItems(NamedTuple):
     """The top items, best first, with their equivalent Predict query and result. `among`: catalog size."""
 
     items: list[str]
@@ -102,19 +102,19 @@ class Recommender:
                 "again shortly"
             )
 
-    def rehearse(self) -> None:
+    def warm_up_model(self) -> None:
         """Call each kernel once, so that no request waits for compilation."""
         other, fids = (
-            Catalog(self._factoriser.dim, attribute_names(self._spec)),
+            ItemCatalog(self._factoriser.dim, attribute_names(self._spec)),
             self._fids(["0"]),
         )
         with self._lock:
             other.put(fids, self._factoriser.of_items(fids))
         items = other.items
         items.best(np.zeros(self._factoriser.dim, np.float32), 1, items.is_there)
-        other.rehearse_changes()
+        other.warm_up_model_changes()
 
-    def recommend(self, request: pb.RecommendRequest, context: Query) -> Best:
+    def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top items, given the request's query with one empty candidate. Raises like predict()."""
         k = request.k or min(DEFAULT_K, self._most)
         if k > self._most:
@@ -140,10 +140,10 @@ class Recommender:
         )
         excluded = np.concatenate([self._fids(request.exclude), *had])
         with self._lock:
-            taste = self._factoriser.taste(batch)
+            user_vector = self._factoriser.user_vector(batch)
         wanted = min(max(self._listed, 2 * k), self._most)
         while True:
-            fids, names = self._shortlist(taste, wanted, filters, excluded)
+            fids, names = self._shortlist(user_vector, wanted, filters, excluded)
             if not names:
                 return self._best([], context, batch, np.empty(0, np.int64), k)
             query = self._query(context, names)
@@ -159,33 +159,35 @@ class Recommender:
             excluded = np.append(excluded, fids[~there])
 
     def _shortlist(
-        self, taste: F32, wanted: int, filters: Sequence[Filter], excluded: U64
+        self, user_vector: F32, wanted: int, filters: Sequence[AttributeFilter], excluded: U64
     ) -> tuple[U64, list[str]]:
         """Return the IDs and names of the top items by dot product that the replica still has."""
-        asked = wanted + wanted // 8 + len(excluded)
+        requested = wanted + wanted // 8 + len(excluded)
         while True:
-            found = self._search(taste, asked, filters)
+            found = self._search(user_vector, requested, filters)
             # An item that was removed and re-added during the search can appear twice.
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
             fids = fids[~np.isin(fids, excluded)]
             names, whole = decoded_names(fids, partial(read_rows, self._predictor.weights))
             there = np.flatnonzero(whole)[:wanted]
-            if len(there) == wanted or len(found) < asked:
+            if len(there) == wanted or len(found) < requested:
                 return fids[there], [names[at] for at in there.tolist()]
-            asked *= 4
+            requested *= 4
 
-    def _search(self, taste: F32, k: int, filters: Sequence[Filter]) -> U64:
+    def _search(self, user_vector: F32, k: int, filters: Sequence[AttributeFilter]) -> U64:
         """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
         groups = self.keeper.groups
         if groups is not None:
-            places = groups.best(taste, k * (_SPARE if filters else 2))
+            places = groups.best(user_vector, k * (_SPARE if filters else 2))
             items = self.keeper.catalog.items
             attributes = {name: values[places] for name, values in items.attributes.items()}
             places = places[passes(filters, attributes, items.is_there[places])]
             if len(places) >= k:
                 return items.fids[places[:k]]
         items = self.keeper.catalog.items
-        return items.fids[items.best(taste, k, passes(filters, items.attributes, items.is_there))]
+        return items.fids[
+            items.best(user_vector, k, passes(filters, items.attributes, items.is_there))
+        ]
 
     def _fids(self, names: Sequence[str]) -> U64:
         found = values_of(self._item, names, self._spec).astype(np.uint64)
@@ -198,7 +200,7 @@ class Recommender:
             context, candidates=candidates, context=context.context.drop_columns([column])
         )
 
-    def _best(self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int) -> Best:
+    def _best(self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int) -> TopItems:
         found = self._predictor.predict_batch(batch)
         best = allowed[np.argsort(-found.probabilities[allowed], kind="stable")[:k]]
         if self._predictor.depends_on_slate and 0 < len(best) < batch.size:
@@ -210,7 +212,7 @@ class Recommender:
             )
         heads = {name: scores[best] for name, scores in found.heads.items()}
         found = replace(found, probabilities=found.probabilities[best], heads=heads)
-        return Best(
+        return TopItems(
             [names[at] for at in best.tolist()],
             replace(query, candidates=query.candidates.take(best)),
             self._predictor.with_known(found, select(batch, best)),

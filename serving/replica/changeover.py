@@ -58,12 +58,12 @@ class Changeover:
             try:
                 self._take_over(self, self._load(self.feed))
             except Exception as error:  # noqa: BLE001  # keep serving the current set
-                self._note(error)
+                self._record(error)
                 self._cancelled.wait(_RETRY_S)
             else:
                 return
 
-    def _note(self, error: Exception) -> None:
+    def _record(self, error: Exception) -> None:
         if self._cancelled.is_set():
             return
         is_first, self._fault = self._fault is None, f"{type(error).__name__}: {error}"

@@ -199,7 +199,7 @@ class Follower:
             try:
                 self.catch_up()
             except Exception as error:  # noqa: BLE001  # catch_up has logged it; the thread goes on
-                self._note_news(went_well=False)
+                self._record_news(went_well=False)
                 if self._is_moving(error):
                     self._moved_in_a_row += 1
                     self._pause(min(self._delays.after(self._moved_in_a_row), _MOVED_DELAY_S))
@@ -210,12 +210,12 @@ class Follower:
                 self._pause(self._delays.after(self._failures_in_a_row))
             else:
                 self._failures_in_a_row = self._moved_in_a_row = 0
-                self._note_news(went_well=True)
+                self._record_news(went_well=True)
                 self._wait_for_news()
 
-    def _note_news(self, *, went_well: bool) -> None:
+    def _record_news(self, *, went_well: bool) -> None:
         if not self._replica.ready:
-            self._replica.note_news(is_current=went_well and self._is_current())
+            self._replica.record_catch_up(is_current=went_well and self._is_current())
 
     def _is_moving(self, error: Exception) -> bool:
         """Return whether the error only means that the shard's leader has just changed."""

@@ -78,13 +78,13 @@ class Replica:
         dense: Collection[str] = (),
         staleness_window: int = 4_096,
         prepare: Callable[[Block], Block] = lambda block: block,
-        awaits_news: bool = False,
+        awaits_catch_up: bool = False,
     ) -> None:
         """Create an empty replica.
 
         model: The ShardSpec.model that blocks must have. tables: The store factory of each table.
         owner: Maps fids (uint64[n]) to shard numbers. Required with several shards.
-        dense: The variables needed to be ready. awaits_news: If True, also wait for note_news().
+        dense: The variables needed to be ready. awaits_catch_up: If True, also wait for record_catch_up().
         prepare: Transforms each block before it is served (serving.replica.served_blocks). Its exceptions
             propagate from apply() and load() and leave the served model unchanged.
         """
@@ -101,7 +101,7 @@ class Replica:
         self._when_ready: list[Callable[[], None]] = []
         self._when_changed: Callable[[ShardSet], None] | None = None
         # Until it has caught up, a complete replica may be as old as the last checkpoint.
-        self._awaits_news = awaits_news
+        self._awaits_news = awaits_catch_up
         self._whole_s: float | None = None
         # Whether the coordinator is holding back model updates.
         self.is_held = False
@@ -140,7 +140,7 @@ class Replica:
             if self._published.ready:
                 callback(self._published.shards)
 
-    def note_news(self, *, is_current: bool) -> None:
+    def record_catch_up(self, *, is_current: bool) -> None:
         """Report whether the replica has caught up with the leaders. A complete replica becomes ready after a
         timeout regardless, because old weights are better than none.
         """

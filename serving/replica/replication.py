@@ -99,7 +99,7 @@ class LeaderReplication:
             if self._routing_table is None or routing_table.version > self._routing_table.version:
                 self._routing_table = routing_table
                 self._turn(routing_table)
-            self._stand_at(None if publishing else checkpoint)
+            self._hold_at(None if publishing else checkpoint)
             for feed in (self._feed, None if self._change is None else self._change.feed):
                 if feed is not None and publishing:
                     feed.resume()
@@ -119,7 +119,7 @@ class LeaderReplication:
         if follower is not None:
             follower.stop()
 
-    def _stand_at(self, checkpoint: Cursor | None) -> None:
+    def _hold_at(self, checkpoint: Cursor | None) -> None:
         """Load a checkpoint and serve it until publishing resumes, which None signals."""
         if checkpoint == self._held_at or self._checkpoints is None or self._routing_table is None:
             return
@@ -168,14 +168,14 @@ class LeaderReplication:
             selection=self._selection,
             paused=not self._publishing,
         )
-        feed.when_moved(self._look_up)
+        feed.on_leader_moved(self._look_up)
         return feed
 
     def _follow(self, feed: LeaderFeed) -> Follower:
         follower = Follower(
             self._replica, feed, poll_s=_POLL_S, delays=_DELAYS, is_current=feed.is_current
         )
-        feed.when_news(follower.wake)
+        feed.on_new_block(follower.wake)
         follower.start()
         return follower
 

@@ -35,12 +35,12 @@ def replica_of(
     make_model: Callable[[], Model] | None = None,
     shared: bool = False,
     buckets: BucketRange | None = None,
-    awaits_news: bool = False,
+    awaits_catch_up: bool = False,
 ) -> Replica:
     """Return an empty replica for these shards, given one spec per shard.
 
     make_model: The model that will use it, if any. shared: Whether to use shared memory.
-    buckets: The range of rows to hold (default: all). awaits_news: See Replica.
+    buckets: The range of rows to hold (default: all). awaits_catch_up: See Replica.
     """
     return Replica(
         specs[0].model,
@@ -50,7 +50,7 @@ def replica_of(
         owner=owner_of(len(specs)),
         dense=[variable.name for spec in specs for variable in spec.dense],
         prepare=served_blocks(specs, make_model=make_model, buckets=buckets),
-        awaits_news=awaits_news,
+        awaits_catch_up=awaits_catch_up,
     )
 
 

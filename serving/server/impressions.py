@@ -18,7 +18,7 @@ import pyarrow.types as pt
 import xxhash
 
 from trilith.base.clock import SystemClock
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.model.arrow import take
 from trilith.model.assemble import concatenated, select
 from trilith.serving.errors import TooLateError
@@ -66,7 +66,7 @@ class ImpressionSink:
     append: Callable[[pa.RecordBatch], None]
 
 
-class _Answered(NamedTuple):
+class _Responded(NamedTuple):
     request_id: str
     query: Query
     prediction: Prediction
@@ -91,10 +91,10 @@ class ImpressionLog:
         self._append = sink.append
         self._metrics = metrics
         self._new_id = new_id
-        self._waiting: deque[_Answered] = deque()
-        self._held = AwaitedReceipts[_Answered]()
+        self._waiting: deque[_Responded] = deque()
+        self._held = AwaitedReceipts[_Responded]()
         # A process that was paused has not yet read the receipts that arrived during the pause.
-        self._attention = Attention(clock or SystemClock())
+        self._attention = Stopwatch(clock or SystemClock())
         self._counting = threading.Lock()
         self._bytes = 0
         self._there = threading.Event()
@@ -127,11 +127,11 @@ class ImpressionLog:
             is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                answered = _Answered(request_id, query, prediction, size)
+                responded = _Responded(request_id, query, prediction, size)
                 if receipt is None:
-                    self._waiting.append(answered)
+                    self._waiting.append(responded)
                 else:
-                    self._discard(self._held.hold(receipt, answered, self._attention.look()))
+                    self._discard(self._held.hold(receipt, responded, self._attention.look()))
         if is_too_much:
             self._metrics.impressions_dropped.inc(query.size)
             return request_id
@@ -164,7 +164,7 @@ class ImpressionLog:
             return len(prediction.slate.candidates)
         return min(query.size, self._settings.top or query.size)
 
-    def _discard(self, unused: Iterable[_Answered]) -> None:
+    def _discard(self, unused: Iterable[_Responded]) -> None:
         """Count unused responses, and free their capacity. The lock must be held."""
         for one in unused:
             self._bytes -= one.size
@@ -194,21 +194,21 @@ class ImpressionLog:
             self._release_overdue()
             while self._waiting:
                 count = min(len(self._waiting), _AT_ONCE)
-                answered = [self._waiting.popleft() for _ in range(count)]
-                self._write_all(answered)
+                responded = [self._waiting.popleft() for _ in range(count)]
+                self._write_all(responded)
                 with self._counting:
-                    self._bytes -= sum(one.size for one in answered)
+                    self._bytes -= sum(one.size for one in responded)
 
-    def _write_all(self, answered: Sequence[_Answered]) -> None:
+    def _write_all(self, responded: Sequence[_Responded]) -> None:
         try:
-            for records in impressions(answered, self._settings):
+            for records in impressions(responded, self._settings):
                 self._write(records)
         except Exception:
             # One bad request must not stop later impressions from being written.
             logger.exception(
-                "cannot build the impressions of %d requests; dropping them", len(answered)
+                "cannot build the impressions of %d requests; dropping them", len(responded)
             )
-            self._metrics.impressions_dropped.inc(sum(one.query.size for one in answered))
+            self._metrics.impressions_dropped.inc(sum(one.query.size for one in responded))
 
     def _write(self, records: pa.RecordBatch) -> None:
         try:
@@ -228,11 +228,11 @@ def _receipt_of(caller: Caller) -> str | None:
 
 
 def impressions(
-    answered: Sequence[_Answered], settings: ImpressionSettings
+    responded: Sequence[_Responded], settings: ImpressionSettings
 ) -> Iterator[pa.RecordBatch]:
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
-    alike: dict[tuple[object, ...], list[_Answered]] = defaultdict(list)
-    for one in answered:
+    alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
+    for one in responded:
         explores, known = one.prediction.slate is not None, one.prediction.known
         features = None if known is None else id(known.spec)
         alike[one.query.context.schema, one.query.candidates.schema, explores, features].append(one)
@@ -240,18 +240,18 @@ def impressions(
         yield _batch(several, settings)
 
 
-def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.RecordBatch:
-    sizes = np.array([one.query.size for one in answered])
-    scores = np.concatenate([one.prediction.probabilities for one in answered])
+def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.RecordBatch:
+    sizes = np.array([one.query.size for one in responded])
+    scores = np.concatenate([one.prediction.probabilities for one in responded])
     firsts = np.cumsum(sizes) - sizes
-    slates = [one.prediction.slate for one in answered if one.prediction.slate is not None]
+    slates = [one.prediction.slate for one in responded if one.prediction.slate is not None]
     if slates:
         of = np.repeat(np.arange(len(slates)), [len(slate.candidates) for slate in slates])
         order = firsts[of] + np.concatenate([slate.candidates for slate in slates])
         ranks = np.concatenate([np.arange(len(slate.candidates)) for slate in slates])
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
-        requests = np.repeat(np.arange(len(answered)), sizes)
+        requests = np.repeat(np.arange(len(responded)), sizes)
         order = np.lexsort((-scores, requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
@@ -259,28 +259,28 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
         of = requests[order]
     columns: dict[str, Any] = {}
     for parts, rows in (
-        ([one.query.context for one in answered], of),
-        ([one.query.candidates for one in answered], order),
+        ([one.query.context for one in responded], of),
+        ([one.query.candidates for one in responded], order),
     ):
         whole = pa.Table.from_batches(parts)
         for name in whole.column_names:
             column = whole.column(name)
             if not pt.is_null(column.type):
                 columns[name] = take(column.combine_chunks(), rows)
-    known = [one.prediction.known for one in answered if one.prediction.known is not None]
+    known = [one.prediction.known for one in responded if one.prediction.known is not None]
     if known:
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         shown = select(concatenated([one.batch for one in known]), order)
         columns |= known[0]._replace(batch=shown).columns()
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
-        REQUEST: take(pa.array([one.request_id for one in answered]), of),
+        REQUEST: take(pa.array([one.request_id for one in responded]), of),
         ITEM: pa.nulls(len(of)) if items is None else items,
         POSITION: ranks,
-        SHOWN_AT: np.array([one.query.event_ts_us for one in answered])[of],
+        SHOWN_AT: np.array([one.query.event_ts_us for one in responded])[of],
         SCORE: scores[order].astype(np.float64),
-        MODEL: take(pa.array([one.prediction.model for one in answered]), of),
-        VERSION: take(pa.array([_told(one.prediction) for one in answered]), of),
+        MODEL: take(pa.array([one.prediction.model for one in responded]), of),
+        VERSION: take(pa.array([_reported(one.prediction) for one in responded]), of),
         PROPENSITY: np.ones(len(of)),
     }
     if slates:
@@ -295,6 +295,6 @@ def _batch(answered: Sequence[_Answered], settings: ImpressionSettings) -> pa.Re
     return pa.RecordBatch.from_pydict({**columns, **mine})
 
 
-def _told(prediction: Prediction) -> str:
+def _reported(prediction: Prediction) -> str:
     """Format the model version as each shard's generation.epoch."""
     return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)

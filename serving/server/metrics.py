@@ -63,7 +63,7 @@ class ServingMetrics:
         )
         # Cache these, because labels() costs as much as recording a value.
         self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-        self._refusals: dict[tuple[str, StatusCode], Counter] = {}
+        self._rejections: dict[tuple[str, StatusCode], Counter] = {}
         self._candidates = Histogram(
             "trilith_serving_candidates",
             "Number of candidates per successful request.",
@@ -131,11 +131,11 @@ class ServingMetrics:
         if len(self._calls) >= _AT_ONCE:
             self._count()
 
-    def observe_refusal(self, method: str, code: StatusCode) -> None:
+    def observe_rejection(self, method: str, code: StatusCode) -> None:
         """Record a request that was rejected before it started."""
-        known = self._refusals.get((method, code))
+        known = self._rejections.get((method, code))
         if known is None:
-            known = self._refusals[method, code] = self._requests.labels(method, code.name)
+            known = self._rejections[method, code] = self._requests.labels(method, code.name)
         known.inc()
 
     def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:

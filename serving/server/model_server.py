@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
 
@@ -44,7 +44,7 @@ class ModelServer:
     @property
     def target(self) -> str:
         """The host:port address for a client on this machine."""
-        return joined(self.config.host, self.port)
+        return join_host_port(self.config.host, self.port)
 
     def start(self) -> None:
         """Start listening. Raises ServerStartError if the address or the certificate is unusable."""

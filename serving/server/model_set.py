@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.serving.server.answers import ModelAnswers
+    from trilith.serving.server.handlers import ModelHandlers
     from trilith.serving.server.served_models import FollowedModel
     from trilith.serving.server.server import PredictServer
 
@@ -39,7 +39,7 @@ class _Followed:
     wanted: FollowedModel
     predictor: Predictor
     replication: StoreReplication | None = None
-    answers: ModelAnswers | None = None
+    answers: ModelHandlers | None = None
     fault: str | None = None
 
 

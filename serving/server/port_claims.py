@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.addresses import joined
+from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> No
 
 def _taken(host: str, port: int) -> PortUnavailableError:
     return PortUnavailableError(
-        f"{joined(host, port)} cannot be listened on: another replica is serving there"
+        f"{join_host_port(host, port)} cannot be listened on: another replica is serving there"
     )
 
 
@@ -92,5 +92,7 @@ def _take(name: str, numbers: int, claims: ExitStack) -> bool:
 
 
 def _is_held(name: str) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asking:
-        return any(asking.connect_ex(f"{name}/{number}") == 0 for number in range(_MOST_SHARING))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as requesting:
+        return any(
+            requesting.connect_ex(f"{name}/{number}") == 0 for number in range(_MOST_SHARING)
+        )

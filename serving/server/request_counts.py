@@ -36,7 +36,7 @@ class RequestCounts:
     unused_impressions: int = 0
 
     @property
-    def answered(self) -> int:
+    def responded(self) -> int:
         """The number of successful requests."""
         return self.by_code.get(OK, 0)
 
@@ -95,7 +95,7 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
     )
 
 
-def together(counts: Iterable[RequestCounts]) -> RequestCounts:
+def sum_counts(counts: Iterable[RequestCounts]) -> RequestCounts:
     """Sum the request counts of several servers."""
     by_code: dict[str, int] = {}
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)

@@ -4,36 +4,36 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.serving.predict.direct import WireRequest
+from trilith.serving.predict.fast_path import WireRequest
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.serving import predict_pb2 as pb
-    from trilith.serving.server.answers import ModelAnswers
     from trilith.serving.server.caller import Caller
+    from trilith.serving.server.handlers import ModelHandlers
 
     Request = WireRequest | pb.PredictRequest
     # A routed request: the model that handles it, and the request as that model decoded it.
-    Routed = tuple[ModelAnswers, Request]
+    Routed = tuple[ModelHandlers, Request]
 
 
 class _Models(NamedTuple):
     """The immutable routing state. It is replaced as a whole, so each request sees a consistent version."""
 
-    live: ModelAnswers
-    by_name: Mapping[str, ModelAnswers]
+    live: ModelHandlers
+    by_name: Mapping[str, ModelHandlers]
     split: TrafficSplit
 
-    def find(self, asked: str) -> ModelAnswers | None:
+    def find(self, requested: str) -> ModelHandlers | None:
         """Find a model by name, fingerprint or alias, in that order. Return None unless exactly one matches."""
         models = self.by_name.values()
-        found = [one for one in models if one.name == asked]
-        found = found or [one for one in models if one.fingerprint == asked]
-        if not found and asked == LIVE:
+        found = [one for one in models if one.name == requested]
+        found = found or [one for one in models if one.fingerprint == requested]
+        if not found and requested == LIVE:
             found = [self.live]
-        if not found and asked == CANDIDATE:
+        if not found and requested == CANDIDATE:
             found = [one for one in models if one is not self.live]
         return found[0] if len(found) == 1 else None
 
@@ -41,20 +41,20 @@ class _Models(NamedTuple):
 class ModelRouter:
     """Selects the model for each request. Thread-safe, except that serve() calls must not overlap.
 
-    never_waits: True if it is true of all its models (see ModelAnswers).
+    never_waits: True if it is true of all its models (see ModelHandlers).
     """
 
-    def __init__(self, own: ModelAnswers) -> None:
+    def __init__(self, own: ModelHandlers) -> None:
         """Start with the job's own model, which the server always keeps."""
         self._own = own
         self._models = _Models(own, {own.name: own}, TrafficSplit(own.name))
         self.never_waits = own.never_waits
 
-    def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
+    def serve(self, others: Iterable[ModelHandlers], split: TrafficSplit) -> None:
         """Set the other models and the traffic split. Requests in flight keep their current model."""
         by_name = {model.name: model for model in (self._own, *others)}
         for model in by_name.values():
-            model.stand_beside(by_name.values())
+            model.register_models(by_name.values())
         self.never_waits = all(model.never_waits for model in by_name.values())
         self._models = _Models(by_name[split.live], by_name, split)
 
@@ -102,17 +102,17 @@ class ModelRouter:
         for model in self._models.by_name.values():
             model.close()
 
-    def describe(self, asked: str = "") -> pb.GetModelResponse:
-        """Describe the model `asked` (default: the live one), and list all models with their shares."""
+    def describe(self, requested: str = "") -> pb.GetModelResponse:
+        """Describe the model `requested` (default: the live one), and list all models with their shares."""
         models = self._models
-        found = models.find(asked)
-        answer = models.live.describe(asked) if found is None else found.describe()
+        found = models.find(requested)
+        respond = models.live.describe(requested) if found is None else found.describe()
         shares = {name: models.split.shares.get(name, 0.0) for name in models.by_name}
         shares[models.live.name] = 1.0 - sum(models.split.shares.values())
         for name in sorted(shares, key=lambda name: name != models.live.name):
             label = LIVE if name == models.live.name else CANDIDATE
-            answer.models.add(name=name, label=label, share=shares[name])
-        return answer
+            respond.models.add(name=name, label=label, share=shares[name])
+        return respond
 
 
 def _unnamed(request: Request) -> Request:

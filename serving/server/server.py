@@ -10,7 +10,7 @@ from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
-from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 from trilith.serving.server.model_server import ModelServer
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.http_server import HttpServer
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.server.answers import Turns
+    from trilith.serving.server.handlers import Turns
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.server.request_counts import RequestCounts
     from trilith.serving.server.traffic_split import TrafficSplit
@@ -47,15 +47,15 @@ class PredictServer(ModelServer):
         config: ServingConfig | None = None,
         impressions: ImpressionSink | None = None,
         *,
-        is_rehearsed: bool = False,
+        is_warmed_up: bool = False,
     ) -> None:
-        """Create the server. impressions: Where to log shown items, if anywhere. is_rehearsed: True if this
+        """Create the server. impressions: Where to log shown items, if anywhere. is_warmed_up: True if this
         process is already warmed up, for example because it was forked from one that was.
         """
         super().__init__(config or ServingConfig())
         self.metrics = ServingMetrics(predictor.replica)
         self._predictor = predictor
-        self._is_rehearsed = is_rehearsed
+        self._is_warmed_up = is_warmed_up
         self._page: WebServer | None = None
         self._impressions = (
             None if impressions is None else ImpressionLog(impressions, self.metrics, clock=clock)
@@ -77,7 +77,7 @@ class PredictServer(ModelServer):
                 shares_port=self.config.shares_port,
             ),
             self._register,
-            refused=self.metrics.observe_refusal,
+            rejected=self.metrics.observe_rejection,
             never_waits=lambda method: method == "Predict" and router.never_waits,
         )
         self._http = None if self.config.http_port is None else self._http_server()
@@ -125,21 +125,21 @@ class PredictServer(ModelServer):
 
     def get_ready(self) -> None:
         """Warm up before start(), so that even the first request is fast. Raises like prepare()."""
-        self._own.rehearse()
+        self._own.warm_up_model()
         self._own.open(wait=True)
-        self._is_rehearsed = True
+        self._is_warmed_up = True
 
-    def prepare(self, predictor: Predictor) -> ModelAnswers:
+    def prepare(self, predictor: Predictor) -> ModelHandlers:
         """Warm up another model, and return its handlers for serve().
 
         Its replica must be ready. Raises the same errors as Predictor.predict().
         """
         answers = self._answers_of(predictor, self._own.turns)
-        answers.rehearse()
+        answers.warm_up_model()
         answers.open(wait=True)
         return answers
 
-    def serve(self, others: Iterable[ModelAnswers], split: TrafficSplit) -> None:
+    def serve(self, others: Iterable[ModelHandlers], split: TrafficSplit) -> None:
         """Replace the models served besides the server's own, starting with the next request.
 
         Each request is handled by exactly one model. Calls must not overlap.
@@ -175,16 +175,16 @@ class PredictServer(ModelServer):
     def _http_server(self) -> HttpServer:
         # Imported lazily, because aiohttp takes 0.1 s to load.
         from trilith.base.rpc.http_server import HttpServer
-        from trilith.serving.server.over_http import predict_over_http
+        from trilith.serving.server.http_api import predict_over_http
 
-        config, refused = self.config, self.metrics.observe_refusal
-        services = [predict_over_http(self.router, config, self._server.tokens, refused)]
+        config, rejected = self.config, self.metrics.observe_rejection
+        services = [predict_over_http(self.router, config, self._server.tokens, rejected)]
         if config.beside_http is not None:
             services.append(config.beside_http(config))
         return HttpServer(services, SystemClock(), config.tls)
 
-    def _answers_of(self, predictor: Predictor, turns: Turns | None = None) -> ModelAnswers:
-        return ModelAnswers(
+    def _answers_of(self, predictor: Predictor, turns: Turns | None = None) -> ModelHandlers:
+        return ModelHandlers(
             predictor,
             self.metrics,
             self._clock,
@@ -201,7 +201,7 @@ class PredictServer(ModelServer):
         if self._stopping:
             return
         try:
-            self._own.rehearse(once=self._is_rehearsed)
+            self._own.warm_up_model(once=self._is_warmed_up)
         except (PartAwayError, PartBusyError):
             raise  # a part has just failed; the WeightSource will call this again
         except Exception:

@@ -9,7 +9,7 @@ import grpc
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.call_threads import aside
-from trilith.base.rpc.metadata import said_token, shortened
+from trilith.base.rpc.metadata import bearer_token, shortened
 from trilith.base.rpc.tokens import Tokens
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
@@ -109,9 +109,9 @@ class ReceiptsService:
         self, request: pb.ReportRequest, context: grpc.ServicerContext
     ) -> pb.ReportResponse:
         if self._tokens is not None:
-            refusal = self._tokens.refusal(said_token(context.invocation_metadata()))
-            if refusal is not None:
-                context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal.why)
+            rejection = self._tokens.rejection(bearer_token(context.invocation_metadata()))
+            if rejection is not None:
+                context.abort(grpc.StatusCode.UNAUTHENTICATED, rejection.why)
         if self._impressions is not None:
             self._impressions.take_receipts(request.used, request.unused)
         return pb.ReportResponse(writes_impressions=self._impressions is not None)

@@ -74,13 +74,13 @@ class OtherParts:
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
         """Read rows from all parts. Raises PartAwayError or PartBusyError if a part cannot respond."""
         routes = {table: self._route(wanted) for table, wanted in fids.items()}
-        asked = []
+        requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
                 there = {name: one.fids[one.of(part)] for name, one in routes.items()}
                 there = {name: wanted for name, wanted in there.items() if wanted.size}
                 if there:
-                    asked.append((part, client, there, client.begin(there)))
+                    requested.append((part, client, there, client.begin(there)))
         nothing = slice(0, 0)
         here = {
             name: route.fids[nothing if self._own is None else route.of(self._own)]
@@ -96,13 +96,13 @@ class OtherParts:
             if self._own is not None:
                 rows[name][route.order[route.of(self._own)]] = found
         versions = [held.version]
-        for part, client, there, begun in asked:
+        for part, client, there, begun in requested:
             try:
-                answer = client.finish(begun)
+                respond = client.finish(begun)
             except PredictError as error:
                 raise _away(client, error) from error
-            versions.append(answer.version)
-            for name, weights, missing in zip(there, answer.weights, answer.unknown, strict=True):
+            versions.append(respond.version)
+            for name, weights, missing in zip(there, respond.weights, respond.unknown, strict=True):
                 route, into = routes[name], rows[name]
                 if len(weights) != there[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(
@@ -120,23 +120,23 @@ class OtherParts:
     def wait_reached(
         self,
         stop: threading.Event,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         then: Callable[[], object],
         silent_tries: int = 0,
     ) -> bool:
         """Wait until all parts are reachable, then call `then`. Return False if `stop` is set first.
 
-        `then` is retried if a part fails meanwhile. After `silent_tries` attempts, `say` logs the reason.
+        `then` is retried if a part fails meanwhile. After `silent_tries` attempts, `notify` logs the reason.
         """
-        told, tries = "", 0
+        reported, tries = "", 0
         while not stop.is_set():
             try:
                 self.reach()
                 then()
             except (PartAwayError, PartBusyError) as error:
-                if str(error) != told and tries >= silent_tries:
-                    told = str(error)
-                    say(f"not serving yet: {told}")
+                if str(error) != reported and tries >= silent_tries:
+                    reported = str(error)
+                    notify(f"not serving yet: {reported}")
                 tries += 1
                 stop.wait(_AGAIN_S)
             else:
@@ -173,7 +173,7 @@ class OtherParts:
 
     def _check(self, version: ModelVersion) -> None:
         """Raise PartAwayError if this replica itself has fallen too far behind."""
-        why = self._rule.refusal(version)
+        why = self._rule.rejection(version)
         if why is not None:
             raise PartAwayError(
                 f"this server's model version cannot be combined with the other parts: {why}"

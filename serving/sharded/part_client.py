@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
-    from trilith.base.rpc.tokens import OwnToken
+    from trilith.base.rpc.tokens import ClientToken
     from trilith.serving.client.service_client import BegunCall
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.version_rules import VersionRule
@@ -52,7 +52,7 @@ class PartClient(ServiceClient):
         targets: Sequence[str] | Callable[[], Sequence[str]],
         rule: VersionRule,
         *,
-        token: OwnToken,
+        token: ClientToken,
         tls: Tls | None = None,
         clock: Clock | None = None,
         timeout_s: float = TIMEOUT_S,
@@ -82,19 +82,19 @@ class PartClient(ServiceClient):
 
     def finish(self, begun: BegunCall) -> PartRows:
         """Wait for a read that begin() started, and return its rows. Raises PredictError."""
-        answer: pb.ReadRowsResponse = self._finish(begun)
+        respond: pb.ReadRowsResponse = self._finish(begun)
         return PartRows(
-            [rows.weights for rows in answer.tables],
-            [rows.unknown for rows in answer.tables],
-            self._version(answer.version),
+            [rows.weights for rows in respond.tables],
+            [rows.unknown for rows in respond.tables],
+            self._version(respond.version),
         )
 
-    def _accepted(self, answer: Any, server: Upstream) -> Any:
-        why = self._rule.refusal(self._version(answer.version))
+    def _accepted(self, respond: Any, server: Upstream) -> Any:
+        why = self._rule.rejection(self._version(respond.version))
         if why is not None:
             server.bench()
             raise NoReplicaError(why, server.target)
-        return answer
+        return respond
 
     def _version(self, message: pb.HeldVersion) -> ModelVersion:
         """Convert a version message, returning the same object for equal versions."""

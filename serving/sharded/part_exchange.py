@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.rpc.addresses import joined
-from trilith.base.rpc.tokens import OwnToken, TokenSource
+from trilith.base.rpc.addresses import join_host_port
+from trilith.base.rpc.tokens import ClientToken, TokenSource
 from trilith.serving.config import ServingConfig
 from trilith.serving.sharded.other_parts import OtherParts
 from trilith.serving.sharded.part import Part
@@ -54,7 +54,7 @@ class PartExchange:
             ),
         )
         self._rule = rule = SpreadingVersions(replica.model, clock)
-        token = OwnToken(access.token)
+        token = ClientToken(access.token)
         self.weights = OtherParts(
             replica,
             [
@@ -77,7 +77,7 @@ class PartExchange:
     @property
     def address(self) -> str:
         """The host:port at which peers read this part's rows. Raises ServerStartError before start()."""
-        return joined(self._host, self._server.port)
+        return join_host_port(self._host, self._server.port)
 
     def start(self) -> None:
         """Start the row server on a free port. Raises ServerStartError."""

@@ -62,7 +62,7 @@ class RowsService(pb_grpc.RowsServicer):
             why = f"internal error; the server's log has the details under incident {incident}"
             _abort(context, grpc.StatusCode.INTERNAL, why)
 
-    def rehearse(self) -> None:
+    def warm_up_model(self) -> None:
         """Read a row of each table, so that no request waits for compilation. Needs a ready replica."""
         self._replica.read({table: np.zeros(1, np.uint64) for table in self._replica.stores})
 
@@ -135,7 +135,7 @@ class RowsServer(ModelServer):
 
     def _open(self) -> None:
         if not self._stopping:
-            self._service.rehearse()
+            self._service.warm_up_model()
             self.announce()
 
 

@@ -18,7 +18,7 @@ SPREADING_S = 5.0
 class VersionRule(Protocol):
     """A thread-safe rule that decides whether a part's model version may be used."""
 
-    def refusal(self, version: ModelVersion) -> str | None:
+    def rejection(self, version: ModelVersion) -> str | None:
         """Return why rows of this version must not be used, or None if they may be."""
         ...
 
@@ -30,7 +30,7 @@ class OneVersion:
         self._wanted = version
         self._marks = _marks(version)
 
-    def refusal(self, version: ModelVersion) -> str | None:
+    def rejection(self, version: ModelVersion) -> str | None:
         if version.model != self._wanted.model:
             return _another_model(version, self._wanted.model)
         if _marks(version) == self._marks:
@@ -64,7 +64,7 @@ class SpreadingVersions:
                 self._newest = {}
         self._is_paused = paused
 
-    def refusal(self, version: ModelVersion) -> str | None:
+    def rejection(self, version: ModelVersion) -> str | None:
         if version.model != self._model:
             return _another_model(version, self._model)
         if self._is_paused:
@@ -73,7 +73,7 @@ class SpreadingVersions:
             place = len(version.shards), shard.shard
             known = self._newest.get(place)
             if known is None or shard.generation > known[0]:
-                self._note(place, shard.generation)
+                self._record(place, shard.generation)
             elif shard.generation < known[0]:
                 left_behind_s = self._clock.monotonic_s() - known[1]
                 if left_behind_s > self._spreading_s:
@@ -84,7 +84,7 @@ class SpreadingVersions:
                     )
         return None
 
-    def _note(self, place: tuple[int, int], generation: int) -> None:
+    def _record(self, place: tuple[int, int], generation: int) -> None:
         with self._lock:
             known = self._newest.get(place)
             if known is None or generation > known[0]:

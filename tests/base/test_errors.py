@@ -54,7 +54,7 @@ def every_class(base: type[PortableError] = PortableError) -> list[type[Portable
     return sorted(set(found), key=lambda one: (one.__module__, one.__name__))
 
 
-def made_up(kind: type[PortableError]) -> PortableError:
+def synthetic(kind: type[PortableError]) -> PortableError:
     if kind.__init__ is Exception.__init__:
         return kind("what to do")
     parameters = [*inspect.signature(kind.__init__).parameters.values()][1:]
@@ -66,7 +66,7 @@ def made_up(kind: type[PortableError]) -> PortableError:
 
 @pytest.mark.parametrize("kind", every_class(), ids=lambda kind: kind.__name__)
 def test_an_error_is_the_same_after_pickling(kind: type[PortableError]) -> None:
-    error = made_up(kind)
+    error = synthetic(kind)
     found = pickle.loads(pickle.dumps(error))  # noqa: S301
     assert type(found) is kind
     assert str(found) == str(error)

@@ -24,11 +24,11 @@ def tree(root: Path, files: dict[str, str]) -> Path:
 @pytest.mark.system
 def test_the_same_code_has_the_same_fingerprint_in_any_process() -> None:
     code = "from trilith.base.fingerprint import code_fingerprint; print(code_fingerprint())"
-    told = subprocess.run(
+    reported = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True
     )
     version, python, _ = code_fingerprint().split(" ")
-    assert told.stdout.strip() == f"{version} {python} {sources_hash(ROOT / 'trilith')}"
+    assert reported.stdout.strip() == f"{version} {python} {sources_hash(ROOT / 'trilith')}"
 
 
 def test_any_change_of_the_sources_changes_the_hash(tmp_path: Path) -> None:

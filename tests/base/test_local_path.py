@@ -21,12 +21,12 @@ NOWHERE = {
 
 
 @pytest.mark.parametrize(("text", "why"), NOWHERE.items(), ids=lambda text: repr(text)[:20])
-def test_a_text_that_is_no_path_is_refused_in_one_line(text: str, why: str) -> None:
+def test_a_text_that_is_no_path_is_rejected_in_one_line(text: str, why: str) -> None:
     for use in (local_path, open_location):
-        with pytest.raises(SpecError, match=why) as refused:
+        with pytest.raises(SpecError, match=why) as rejected:
             use(text)
-        assert len(str(refused.value)) < 200
-        assert "\n" not in str(refused.value)
+        assert len(str(rejected.value)) < 200
+        assert "\n" not in str(rejected.value)
 
 
 def test_a_home_folder_is_found_and_a_relative_path_starts_from_its_folder(

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.base.machine import free_memory_share, processors, thread_names
+from trilith.base.machine import available_cpus, free_memory_share, thread_names
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -72,8 +72,8 @@ def test_processors_are_those_that_the_process_may_use(
     tmp_path: Path, files: dict[str, str], count: int
 ) -> None:
     root = machine(tmp_path, files)
-    assert processors(root, affinity=8) == count
-    assert processors(root, affinity=1) == 1
+    assert available_cpus(root, affinity=8) == count
+    assert available_cpus(root, affinity=1) == 1
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_free_memory_is_what_the_nearest_limit_leaves(
 
 
 def test_this_machine_has_processors_and_memory() -> None:
-    assert processors() >= 1
+    assert available_cpus() >= 1
     assert 0 < free_memory_share() <= 1
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.base.priority import run_behind_answers, run_behind_training
+from trilith.base.priority import run_behind_serving, run_behind_training
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ def niceness() -> int:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("give_way", [run_behind_training, run_behind_answers])
+@pytest.mark.parametrize("give_way", [run_behind_training, run_behind_serving])
 def test_a_thread_gives_way_and_no_other_does(give_way: Callable[[], None]) -> None:
     before, seen = niceness(), []
 

@@ -81,7 +81,7 @@ def test_a_quiet_run_prints_its_result_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_train_writes_its_figures(tmp_path: Path) -> None:
+def test_train_writes_its_metrics(tmp_path: Path) -> None:
     out = tmp_path / "out" / "figures.json"
     job = write_job(tmp_path, train={"batch_size": 256, "metrics": {"group_by": ["device"]}})
     result = trilith("train", job, "--json", out, "--digest")
@@ -227,7 +227,7 @@ def test_wrong_usage_is_exit_code_2(tmp_path: Path) -> None:
 
 @pytest.mark.system
 def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
-    def figures(*arguments: object) -> dict[str, Any]:
+    def metrics(*arguments: object) -> dict[str, Any]:
         out = tmp_path / "figures.json"
         result = trilith("train", job, "--json", out, "--digest", *arguments)
         assert result.exit_code == 0, result.output
@@ -237,18 +237,18 @@ def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
 
     said: list[str] = []
     job = write_job(tmp_path)
-    whole = figures()
+    whole = metrics()
     store = tmp_path / "store"
-    part = figures("--store", store, "--max-examples", 1_024)
+    part = metrics("--store", store, "--max-examples", 1_024)
     assert (part["examples"], part["examples_before"]) == (1_024, 0)
-    found = figures("--store", store)
+    found = metrics("--store", store)
     resumed = re.search(rf"resumed at epoch (\d+), 1,024 examples, from {store}", said[-1])
     assert resumed is not None
     assert (found["examples"], found["examples_before"]) == (2_000, 1_024)
     for name in ("digest", "auc", "log_loss", "windows", "rows", "event_ts_us"):
         assert found[name] == whole[name], name
     # From an earlier checkpoint it comes to the same end.
-    assert figures("--store", store, "--from", resumed[1])["digest"] == whole["digest"]
+    assert metrics("--store", store, "--from", resumed[1])["digest"] == whole["digest"]
 
 
 @pytest.mark.system
@@ -269,10 +269,10 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
     assert reset.exit_code == 0, reset.output
     assert f"from {store}, and reset default, linear" in reset.output
     for typo in ("nope", "default.99", "linear.1"):
-        refused = trilith("train", other, "--store", store, "--reset", typo)
-        assert refused.exit_code == 2
-        assert f"cannot reset {typo!r}" in refused.output
-        assert "default, default.1, default.2, gains, item, linear, quantiles" in refused.output
+        rejected = trilith("train", other, "--store", store, "--reset", typo)
+        assert rejected.exit_code == 2
+        assert f"cannot reset {typo!r}" in rejected.output
+        assert "default, default.1, default.2, gains, item, linear, quantiles" in rejected.output
     assert trilith("train", job, "--store", tmp_path / "new", "--reset", "nope").exit_code == 2
     elsewhere = trilith("train", job, "--store", "nosuch://bucket/store")
     assert elsewhere.exit_code == 2
@@ -280,7 +280,7 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_nothing_is_compiled_for_a_start_that_is_refused(tmp_path: Path, monkeypatch: Any) -> None:
+def test_nothing_is_compiled_for_a_start_that_is_rejected(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.base.clock import SystemClock
     from trilith.job import warmup
     from trilith.ps.store.lease import acquire_lease

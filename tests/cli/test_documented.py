@@ -32,7 +32,8 @@ from tests.ports import free_port
 from tests.test_docs import FENCE, PAGES, ROOT, commands, text_of
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 pytestmark = pytest.mark.system
 
@@ -149,10 +150,10 @@ def test_the_first_job_answers_what_pages_ask() -> None:
     job = ROOT / "examples" / "custom-csv.yaml"
     plan = resolve(load_job(job, changes={("serve", "listen"): "127.0.0.1:0"}))
     typed = [words for page in PAGES for _, *words in commands(page)]
-    asked = [words for words in typed if words[:1] == ["predict"] and "127.0.0.1:8500" in words]
-    assert asked
+    requested = [words for words in typed if words[:1] == ["predict"] and "127.0.0.1:8500" in words]
+    assert requested
     with serving(plan) as run:
-        for words in asked:
+        for words in requested:
             ours = [run.addresses[0] if word == "127.0.0.1:8500" else word for word in words]
             result = CliRunner().invoke(app, ours)
             assert result.exit_code == 0, result.output

@@ -13,8 +13,9 @@ from tests.e2e.jobs import write_job
 from tests.e2e.processes import Process, start
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import MANIFESTS
 from trilith.serving.client import PredictClient
@@ -120,7 +121,7 @@ def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
         (("--frozen", "--parts", "here"), 2, "'here' is not HOST:PORT"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_what_cannot_be_is_rejected(
     tmp_path: Path, arguments: tuple[str, ...], code: int, said: str
 ) -> None:
     given = [argument.format(folder=tmp_path) for argument in arguments]

@@ -18,10 +18,11 @@ from trilith.ingest.joiner.process import JoinerProcess
 from trilith.ingest.log.retention import committed_offsets
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_join import open_join
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -107,7 +108,7 @@ def test_partitions_follow_the_workers_and_never_shrink(
     assert len(tail.output.splitlines()) == 2 * len(logs)
 
 
-def test_a_part_that_does_not_exist_is_refused(tmp_path: Path) -> None:
+def test_a_part_that_does_not_exist_is_rejected(tmp_path: Path) -> None:
     job = write_job(tmp_path, join=JOIN)
     for part in ("0/2", "3/2", "2", "a/b"):
         result = CliRunner().invoke(app, ["join", str(job), "--part", part])
@@ -134,7 +135,7 @@ def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
         ({**JOIN, "impressions": "../elsewhere"}, "impressions"),
     ],
 )
-def test_what_cannot_work_is_refused_at_its_key(section: dict[str, Any], message: str) -> None:
+def test_what_cannot_work_is_rejected_at_its_key(section: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as caught:
         resolve(parse_job(job_text(join=section)), source=NoSource())
     assert caught.value.problems[0].key.startswith("join")

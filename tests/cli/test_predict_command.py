@@ -15,10 +15,11 @@ from typer.testing import CliRunner, Result
 from tests.certificates import Authority, make_certificate
 from tests.e2e.jobs import job_text
 from tests.e2e.serving import serving
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.base.rpc.tls import Tls, server_credentials
 from trilith.cli.app import app
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -59,10 +60,10 @@ def test_the_answer_as_json(target: str) -> None:
         "-t", target, "-x", "user_id=3", "-c", "item_id=1", "-c", "item_id=2", "--json"
     )
     assert result.exit_code == 0, result.output
-    answer = json.loads(result.output)
-    assert len(answer["probabilities"]) == 2
-    assert all(0.0 < probability < 1.0 for probability in answer["probabilities"])
-    assert answer["staleness_s"] >= 0
+    respond = json.loads(result.output)
+    assert len(respond["probabilities"]) == 2
+    assert all(0.0 < probability < 1.0 for probability in respond["probabilities"])
+    assert respond["staleness_s"] >= 0
 
 
 def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path) -> None:
@@ -124,9 +125,9 @@ def test_candidates_may_be_one_array(target: str) -> None:
 
 
 def test_nobody_there_is_exit_code_1() -> None:
-    result = predict("-t", refusing(), "-c", "item_id=1", "--timeout", 1)
+    result = predict("-t", rejecting(), "-c", "item_id=1", "--timeout", 1)
     assert result.exit_code == 1
-    assert refusing() in result.output
+    assert rejecting() in result.output
 
 
 def test_a_server_whose_authority_is_not_trusted_is_one_line(tmp_path: Path) -> None:
@@ -136,10 +137,10 @@ def test_a_server_whose_authority_is_not_trusted_is_one_line(tmp_path: Path) -> 
     server = grpc.server(ThreadPoolExecutor(1))
     port = server.add_secure_port("127.0.0.1:0", server_credentials(Tls(cert, key)))
     server.start()
-    asked = ["predict", "-t", f"127.0.0.1:{port}", "-c", "a=1", "--tls-ca", str(other.cert)]
+    requested = ["predict", "-t", f"127.0.0.1:{port}", "-c", "a=1", "--tls-ca", str(other.cert)]
     try:
         found = subprocess.run(
-            [sys.executable, "-m", "trilith", *asked],
+            [sys.executable, "-m", "trilith", *requested],
             capture_output=True,
             text=True,
             check=False,

@@ -24,11 +24,11 @@ def test_lines_go_on_if_elapsed_time_goes_back() -> None:
     reporter = LineReporter(Console(file=out, width=200))
     for elapsed_s in (0.0, 1.0, 100.0, 104.0, 0.5, 2.0, 6.0):  # 0.5: a coordinator that took over
         reporter.progress(progress_at(elapsed_s))
-    told = [float(line.split()[0]) for line in out.getvalue().splitlines()]
-    assert told == [0.0, 100.0, 0.5, 6.0]
+    reported = [float(line.split()[0]) for line in out.getvalue().splitlines()]
+    assert reported == [0.0, 100.0, 0.5, 6.0]
 
 
-def test_a_change_of_state_is_a_line_and_standing_still_is_none() -> None:
+def test_a_change_of_state_is_a_line_and_state_still_is_none() -> None:
     out = io.StringIO()
     reporter = LineReporter(Console(file=out, width=200))
     states = {0.0: "training", 1.0: "paused", 20.0: "paused", 21.0: "training", 22.0: "finished"}
@@ -52,9 +52,9 @@ def test_a_quiet_command_tells_what_is_wrong_alone() -> None:
     out = io.StringIO()
     reporter = QuietReporter(Console(file=out, width=200))
     reporter.step("compiling")
-    reporter.say(Routine("resumed at epoch 8"))
+    reporter.notify(Routine("resumed at epoch 8"))
     reporter.progress(progress_at(1.0))
-    reporter.say("the store cannot be written")
+    reporter.notify("the store cannot be written")
     assert out.getvalue() == "the store cannot be written\n"
 
 
@@ -68,7 +68,7 @@ def on_screen(width: int, *said: str, progress: RunProgress) -> list[str]:
         reporter = PanelReporter("clicks", live)
         reporter.progress(progress)
         for message in said:
-            reporter.say(message)
+            reporter.notify(message)
         live.refresh()
     return re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", out.getvalue()).splitlines()
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner, Result
 
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
-from trilith.job.data_facts import SAMPLE_RECORDS, partitions_to_look_at, sample_spans
+from trilith.job.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,17 +70,17 @@ def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path)
 
 @pytest.mark.system
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_what_training_refuses_is_refused_wherever_it_is(tmp_path: Path, place: int) -> None:
+def test_what_training_rejects_is_rejected_wherever_it_is(tmp_path: Path, place: int) -> None:
     (tmp_path / "logs").mkdir()
     parts = [["1", "0"] * 1_000 for _ in range(3)]
     parts[place] = ["buy", "view"] * 1_000
     write_log(tmp_path / "logs" / "one.csv", 0, [click for part in parts for click in part])
     job = job_on(tmp_path)
-    told = [run("job", "validate", job), run("train", job, "--plain")]
-    for result in told:
+    reported = [run("job", "validate", job), run("train", job, "--plain")]
+    for result in reported:
         assert result.exit_code == 5
         assert "2,000 of 6,000 records cannot be used" in result.output
-    assert "quarantined: 2,000 × label 'click' is not 0 and 1" in told[0].output
+    assert "quarantined: 2,000 × label 'click' is not 0 and 1" in reported[0].output
     assert run("job", "validate", job, "--json").exit_code == 5
 
 
@@ -94,7 +94,7 @@ def test_another_kind_of_file_is_looked_at_too(tmp_path: Path) -> None:
     assert "quarantined: 20 × label 'click' is not 0 and 1" in result.output
 
 
-def test_metrics_by_a_column_of_lists_are_refused_by_all(tmp_path: Path) -> None:
+def test_metrics_by_a_column_of_lists_are_rejected_by_all(tmp_path: Path) -> None:
     columns = {"ts": [BEGIN_S] * 9, "user": ["a"] * 9, "price": [1] * 9, "click": [0] * 9}
     pq.write_table(pa.table({**columns, "tags": [["x"]] * 9}), tmp_path / "log.parquet")
     source = {"format": "parquet", "path": "log.parquet"}
@@ -117,17 +117,17 @@ def test_samples_reach_from_end_to_end_and_do_not_overlap(length: int, count: in
 
 def test_of_every_kind_the_first_the_middle_and_the_last_partition_are_looked_at() -> None:
     names = [*(f"web/{day}.csv@0123456789ab" for day in range(30)), "app.csv", "old.csv"]
-    chosen = partitions_to_look_at(names)
+    chosen = partitions_to_sample(names)
     assert chosen == [names[0], names[14], names[29], "app.csv", "old.csv"]
 
 
-@pytest.mark.parametrize(("idle", "is_told"), [("2s", True), ("10s", False), ("1m", False)])
+@pytest.mark.parametrize(("idle", "is_reported"), [("2s", True), ("10s", False), ("1m", False)])
 def test_a_joiner_that_a_short_pause_of_senders_misleads_is_told(
-    tmp_path: Path, idle: str, *, is_told: bool
+    tmp_path: Path, idle: str, *, is_reported: bool
 ) -> None:
     join = {"labels": {"click": {"window": "1m"}}, "idle": idle, "lateness": "2s"}
     source = {"format": "log", "path": "events/examples"}
     job = job_on(tmp_path, source=source, event_time={"column": "event_ts_us"}, join=join)
     result = run("job", "validate", job)
     assert result.exit_code == 0, result.output
-    assert ("join.idle is 2 s" in result.output) == is_told
+    assert ("join.idle is 2 s" in result.output) == is_reported

@@ -23,8 +23,9 @@ from trilith.cli import signals
 from trilith.cli.app import app
 from trilith.cluster.coordinator.operations.snapshot import pin
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job import load_job, resolve
-from trilith.ps.store.catalog import Catalog
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import LAST_GOOD, block_name
@@ -76,9 +77,9 @@ def epoch_of(web: Web) -> int:
 
 
 def saved(folder, store: str = "store"):
-    catalog = Catalog(open_location(str(folder / store)))
-    until(lambda: (found := catalog.newest_whole()) and found.holds_model, "a checkpoint")
-    return catalog.newest_whole()
+    catalog = CheckpointCatalog(open_location(str(folder / store)))
+    until(lambda: (found := catalog.newest_intact()) and found.holds_model, "a checkpoint")
+    return catalog.newest_intact()
 
 
 @pytest.mark.parametrize(("command", "code"), [("serve", 0), ("train", 143)])
@@ -209,21 +210,21 @@ def test_who_waits_serves_the_last_good_weights_while_the_guard_holds(start, tmp
         until(lambda: sum(saved(tmp_path).positions.values()) == positions)
         return run.target.create_snapshot(f"at-{positions}").epoch
 
-    def answered() -> list[float]:
+    def responded() -> list[float]:
         return web.ask("/v1/predict", ASKED).body["probabilities"]
 
     plan = resolve(load_job(job), follow=True)
     with serving(plan) as run, EventsClient(run.events_address) as events:
         epoch = learn(50)
         process, web = waiting(start, job)
-        good = answered()
+        good = responded()
         learn(100)
-        until(lambda: answered() > good)
+        until(lambda: responded() > good)
         store = run.coordinator.job.store.checkpoints("holding")
         pin(store, LAST_GOOD, epoch, SystemClock())
-        until(lambda: answered() == good)
+        until(lambda: responded() == good)
         delete_snapshot(open_location(store.url), LAST_GOOD)
-        until(lambda: answered() > good)
+        until(lambda: responded() > good)
         process.end(signal.SIGINT)
 
 
@@ -257,7 +258,7 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
         (["--from", "3"], "cannot be combined with --wait"),
     ],
 )
-def test_what_does_not_go_with_waiting_is_refused(tmp_path, options, told: str) -> None:
+def test_what_does_not_go_with_waiting_is_rejected(tmp_path, options, reported: str) -> None:
     command = ["serve", str(write_job(tmp_path)), "--wait", *options]
     result = CliRunner().invoke(app, command, env={"COLUMNS": "300"})
-    assert (result.exit_code, told in result.output) == (2, True), result.output
+    assert (result.exit_code, reported in result.output) == (2, True), result.output

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from tests.cluster.status_page.made_up import job_at
+from tests.cluster.status_page.synthetic import job_at
 from tests.worker.counted import Page, Stream
 from trilith.cluster.diagnosis import underperformance
 from trilith.cluster.status_page.health import problems_of

@@ -43,8 +43,10 @@ def api_server(folder: Path) -> Iterator[Callable[..., str]]:
         return output(*client, "--namespace=shop", *words, **options)
 
     def is_ready() -> bool:
-        asked = subprocess.run([*client, "get", "--raw=/readyz"], capture_output=True, check=False)
-        return asked.returncode == 0
+        requested = subprocess.run(
+            [*client, "get", "--raw=/readyz"], capture_output=True, check=False
+        )
+        return requested.returncode == 0
 
     with own_network(), ExitStack() as stack:
         log = stack.enter_context((folder / "log").open("w"))

@@ -92,8 +92,8 @@ def _build(wheel: Path) -> None:
         *(f"--build-arg=BASE={_BASE}", f"--build-context=wheel={wheel.parent}"),
         *("--file", DEPLOY / "Containerfile", "--tag=trilith-shop", DEPLOY),
     )
-    told = json.loads(output(*_BUILDAH, "inspect", "--type=image", "trilith-shop"))
-    (KEPT / "config.json").write_text(json.dumps(told["OCIv1"]["config"]))
+    reported = json.loads(output(*_BUILDAH, "inspect", "--type=image", "trilith-shop"))
+    (KEPT / "config.json").write_text(json.dumps(reported["OCIv1"]["config"]))
     container = output(*_BUILDAH, "from", "--pull-never", "trilith-shop")
     shutil.rmtree(KEPT / "root", ignore_errors=True)
     output("cp", "--archive", "--link", output(*_BUILDAH, "mount", container), KEPT / "root")

@@ -18,13 +18,13 @@ from tests.deploy.recipes import of_compose
 
 def _have_it_learn(container) -> None:
     """From what it has shown: the next one has a model to read then."""
-    web, asked = container.machine.web("predict"), {"candidates": [{"item": "lamp"}]}
+    web, requested = container.machine.web("predict"), {"candidates": [{"item": "lamp"}]}
 
-    def answer() -> list[float]:
-        return web.unchecked("/v1/predict", asked).body["probabilities"]
+    def respond() -> list[float]:
+        return web.unchecked("/v1/predict", requested).body["probabilities"]
 
-    first = answer()
-    container.until(lambda: answer() != first)
+    first = respond()
+    container.until(lambda: respond() != first)
 
 
 def main() -> None:

@@ -66,7 +66,7 @@ def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
     ("change", "why"),
     [({"livenesProbe": {}}, "unknown field"), ({"securityContext": {}}, "violates PodSecurity")],
 )
-def test_the_api_server_refuses_a_slip(kubectl, change: dict, why: str) -> None:
+def test_the_api_server_rejects_a_slip(kubectl, change: dict, why: str) -> None:
     template = objects("one")["Deployment"]["spec"]["template"]
     template["spec"]["containers"][0].update(change)
     with pytest.raises(AssertionError, match=why):
@@ -75,8 +75,10 @@ def test_the_api_server_refuses_a_slip(kubectl, change: dict, why: str) -> None:
 
 def test_compose_accepts_its_file() -> None:
     needs("docker-compose")
-    told = output("docker-compose", "--file", DEPLOY / "compose.yaml", "config", "--format=json")
-    build = json.loads(told)["services"]["shop"]["build"]
+    reported = output(
+        "docker-compose", "--file", DEPLOY / "compose.yaml", "config", "--format=json"
+    )
+    build = json.loads(reported)["services"]["shop"]["build"]
     assert Path(build["context"], build["dockerfile"]).is_file()
     assert Path(build["additional_contexts"]["wheel"]) == ROOT / "dist"
 

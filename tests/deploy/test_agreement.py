@@ -13,9 +13,10 @@ from tests.deploy import recipes
 from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
 from tests.ray_cluster import shipped_settings
 from trilith.cli.app import app
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.open_source import NoSource
-from trilith.job.resolve_runtime import Spread
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
 
 # So long a stop waits for a store that is slow (docs/guides/operations.md).
 SAVING_S = 60
@@ -32,7 +33,7 @@ RECIPES = {
 }
 
 
-def plan_of(recipe=RECIPES["compose"], spread: Spread | None = None):
+def plan_of(recipe=RECIPES["compose"], spread: ProcessCounts | None = None):
     text = (DEPLOY / "job" / JOB.name).read_text()
     job = parse_job(text, folder=JOB.parent, environment=recipe.environment)
     return resolve(job, source=NoSource(), spread=spread, follow=True)
@@ -114,7 +115,7 @@ def test_the_pods_of_the_ray_cluster_have_the_shipped_settings(name: str) -> Non
 
 
 def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
-    plan, service = plan_of(spread=Spread()), RAY["Service"]["spec"]
+    plan, service = plan_of(spread=ProcessCounts()), RAY["Service"]["spec"]
     wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
     for number, server in enumerate(plan.serve.servers):
         wanted |= {f"http-{number}": server.http_port, f"grpc-{number}": server.port}
@@ -141,7 +142,7 @@ def test_beside_keeps_the_volume_and_the_affinity_of_one() -> None:
 
 
 def test_rays_metrics_use_no_port_of_the_job() -> None:
-    plan = plan_of(spread=Spread())
+    plan = plan_of(spread=ProcessCounts())
     taken = {port + n for port in ports_of(plan).values() for n in range(len(plan.serve.servers))}
     port = int(NODES["rayStartParams"]["metrics-export-port"])
     assert port not in taken

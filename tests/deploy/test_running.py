@@ -37,9 +37,9 @@ def site(built, tmp_path):
 
 
 def ask(machine, port: int = 8080) -> dict:
-    answer = machine.web("predict", port).unchecked("/v1/predict", ASKED)
-    assert answer.status == 200, answer.body
-    return answer.body
+    respond = machine.web("predict", port).unchecked("/v1/predict", ASKED)
+    assert respond.status == 200, respond.body
+    return respond.body
 
 
 def teach(container, item: str, machine=None, port: int = 8080) -> None:
@@ -47,17 +47,17 @@ def teach(container, item: str, machine=None, port: int = 8080) -> None:
     machine = machine or container.machine
 
     def is_first() -> bool:
-        answer = ask(machine, port)
-        click = {"request_id": answer["request_id"], "item": item}
+        respond = ask(machine, port)
+        click = {"request_id": respond["request_id"], "item": item}
         assert machine.web("events", port).unchecked("/v1/feedback", click).status == 200
-        return best(answer) == item
+        return best(respond) == item
 
     container.until(is_first)
 
 
-def best(answer: dict) -> str | None:
+def best(respond: dict) -> str | None:
     """None: neither is far ahead, as no model that has learned nothing has it."""
-    lamp, chair = answer["probabilities"]
+    lamp, chair = respond["probabilities"]
     return "lamp" if lamp > chair + 0.1 else "chair" if chair > lamp + 0.1 else None
 
 
@@ -106,13 +106,15 @@ def test_a_user_whom_the_image_does_not_know_runs_it(site) -> None:
 
 
 def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site) -> None:
-    [said] = POD["containers"]
-    ports = {one["name"]: one["containerPort"] for one in said["ports"]}
+    [encoded] = POD["containers"]
+    ports = {one["name"]: one["containerPort"] for one in encoded["ports"]}
 
     def pod():
         started = site.start(of_pod(POD))
         for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
-            started.answers(said[probe]["httpGet"]["path"], ports[said[probe]["httpGet"]["port"]])
+            started.answers(
+                encoded[probe]["httpGet"]["path"], ports[encoded[probe]["httpGet"]["port"]]
+            )
         return started
 
     old = pod()
@@ -124,7 +126,7 @@ def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site)
     with PredictClient(target, token=TOKENS["predict.token"], timeout_s=60) as client:
         lamp, chair = client.predict(ASKED["context"], ASKED["candidates"]).probabilities
     assert lamp > chair
-    with asking(new.machine, retries=0):
+    with requesting(new.machine, retries=0):
         assert old.stop() == 0, old.said
         teach(new, "chair")
     assert_kernels_were_within(new)
@@ -148,7 +150,7 @@ def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None
     old.says(line)
     old.answers("/readyz")
     teach(old, "lamp")
-    with asking(host, retries=1):
+    with requesting(host, retries=1):
         new = site.start(recipes.of_unit("b"), host)
         new.says(line)
         assert old.stop() == 0, old.said
@@ -187,8 +189,8 @@ def test_the_pods_of_the_ray_cluster_learn_and_answer(site) -> None:
 
 
 def is_probed(pod, group: dict) -> bool:
-    [said] = group["template"]["spec"]["containers"]
-    probes = (said[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness"))
+    [encoded] = group["template"]["spec"]["containers"]
+    probes = (encoded[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness"))
     return all(is_open(pod.machine, probe["tcpSocket"]["port"]) for probe in probes)
 
 
@@ -198,7 +200,7 @@ def is_open(machine, port: int) -> bool:
 
 
 @contextmanager
-def asking(machine, retries: int):
+def requesting(machine, retries: int):
     """Meanwhile no call fails. Each is for a candidate of its own, so that it teaches nothing about the others."""
     outcomes, over = [], threading.Event()
 

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 from tests.e2e.jobs import job_text
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 

@@ -48,7 +48,7 @@ def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
 
 def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
     """What models are given from now on to answer with, which grows."""
-    answered: list[Batch] = []
+    responded: list[Batch] = []
     predict_batch = Predictor.predict_batch
 
     def watch(self: Predictor, batch: Batch) -> Prediction:
@@ -57,8 +57,8 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
             frame.f_code.co_name != "rehearse"
             for frame, _ in traceback.walk_stack(inspect.currentframe())
         ):
-            answered.append(batch)
+            responded.append(batch)
         return predict_batch(self, batch)
 
     patch.setattr(Predictor, "predict_batch", watch)
-    return answered
+    return responded

@@ -9,7 +9,8 @@ import numpy as np
 from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
 from trilith.tools.stored_model import load_stored_model

@@ -20,9 +20,10 @@ from trilith.ingest.errors import AppendError, RecordsError
 from trilith.ingest.events_service.arrival import with_times
 from trilith.ingest.events_service.payload import columns_of
 from trilith.ingest.events_service.screening import check_stream, unusable_records
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 from trilith.serving.errors import RequestRefusedError
 
 if TYPE_CHECKING:

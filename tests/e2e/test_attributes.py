@@ -13,8 +13,9 @@ from tests.e2e.serving import answered_batches, serving
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 
@@ -150,19 +151,19 @@ def test_an_attribute_stays_as_long_as_its_item_is_seen(tmp_path: Path) -> None:
 def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answered = answered_batches(monkeypatch)
+    responded = answered_batches(monkeypatch)
     shown = stream()
     known = replayed(shown)[1]
     plan = written(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
 
-        def answer(**says: Any) -> list[Said]:
+        def respond(**says: Any) -> list[Said]:
             client.predict({"user": 1, **says}, [{"item": item} for item in (*known, 77)])
-            return said_in(answered[-1])
+            return said_in(responded[-1])
 
         final = expected([*known.values(), NOTHING])
-        until(lambda: answer() == final, "all that was said is known")
-        assert answer(price=5) == [(brand, 5.0, weight) for brand, _, weight in final]
+        until(lambda: respond() == final, "all that was said is known")
+        assert respond(price=5) == [(brand, 5.0, weight) for brand, _, weight in final]
 
 
 @pytest.mark.parametrize(
@@ -184,9 +185,9 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_a_sentence(
+def test_what_makes_no_sense_is_rejected_in_a_sentence(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
-    with pytest.raises(JobFileError) as refused:
+    with pytest.raises(JobFileError) as rejected:
         written(tmp_path, stream(1), **changes)
-    assert says in str(refused.value)
+    assert says in str(rejected.value)

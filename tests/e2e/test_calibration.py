@@ -12,8 +12,9 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.model.platt import SCALING
 from trilith.serving.predict.query import Query
 from trilith.tools.stored_model import load_stored_model
@@ -82,6 +83,6 @@ def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
         ),
     ],
 )
-def test_a_calibration_that_cannot_be_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_a_calibration_that_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError, match=said):
         resolve(parse_job(job_text(features=FEATURES, **changes)))

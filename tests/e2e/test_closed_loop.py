@@ -24,8 +24,9 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.progress import RunProgress
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -77,13 +78,13 @@ def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
             for _ in range(200):
                 items = rng.sample(range(1, 7), 4)
                 now_us = clock.now_us()
-                answer = predict.predict(
+                respond = predict.predict(
                     {"user_id": 7}, [{"item_id": item} for item in items], event_ts_us=now_us
                 )
-                best = answer.probabilities.argsort(kind="stable")[::-1][:3]
+                best = respond.probabilities.argsort(kind="stable")[::-1][:3]
                 shown += len(best)
                 if 1 in [items[place] for place in best]:
-                    action = {"request_id": answer.request_id, "item": 1, "action": "click"}
+                    action = {"request_id": respond.request_id, "item": 1, "action": "click"}
                     events.append("actions", {**action, "event_ts_us": now_us + 1_000})
                 pause.wait(0.005)
             events.flush()
@@ -143,8 +144,8 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
         ):
             clicks, now_us = [], SystemClock().now_us()
             for _ in range(50):
-                answer = predict.predict({"user_id": 7}, TWO, event_ts_us=now_us)
-                click = {"request_id": answer.request_id, "item": 1, "action": "click"}
+                respond = predict.predict({"user_id": 7}, TWO, event_ts_us=now_us)
+                click = {"request_id": respond.request_id, "item": 1, "action": "click"}
                 clicks.append({**click, "event_ts_us": now_us + 1_000})
             produce(servers, "actions", [json.dumps(click).encode() for click in clicks])
             wait_learned(100)
@@ -164,7 +165,7 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
         ),
     ],
 )
-def test_a_loop_that_cannot_close_is_refused(
+def test_a_loop_that_cannot_close_is_rejected(
     tmp_path: Path, sections: dict[str, Any], message: str
 ) -> None:
     text = job_text(**{**LOOP, **sections})

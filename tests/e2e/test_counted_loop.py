@@ -19,7 +19,8 @@ from trilith.api.client import Client
 from trilith.base.clock import SystemClock
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.sources.log_source import LogSource
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.model.assemble import select
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
@@ -71,7 +72,7 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, clock, pause = np.random.default_rng(seed_of()), SystemClock(), threading.Event()
-    names, answered = list[str](), answered_batches(monkeypatch)
+    names, responded = list[str](), answered_batches(monkeypatch)
     served, learned = Bits(), Bits()
 
     def counting(learner: Learner, client: Any, layout: Any, enrichers: Any) -> EnrichingLearner:
@@ -95,12 +96,16 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
                 now_us = clock.now_us()
                 candidates: list[dict[str, Any]] = [{"item_id": item} for item in items]
                 candidates[0] |= {GIVEN: 0.1} if number % 10 == 0 else {}
-                answer = predict.predict({"user_id": user}, candidates, event_ts_us=now_us)
-                own = answered[-1].dense[:, -len(names) :]
+                respond = predict.predict({"user_id": user}, candidates, event_ts_us=now_us)
+                own = responded[-1].dense[:, -len(names) :]
                 assert (own[0, names.index(GIVEN)] == np.float32(0.1)) == (number % 10 == 0)
-                best = np.argsort(-answer.probabilities, kind="stable")[:SHOWN]
-                served |= {(answer.request_id, items[at]): own[at].tobytes() for at in best}
-                click = {"request_id": answer.request_id, "item": items[best[0]], "action": "click"}
+                best = np.argsort(-respond.probabilities, kind="stable")[:SHOWN]
+                served |= {(respond.request_id, items[at]): own[at].tobytes() for at in best}
+                click = {
+                    "request_id": respond.request_id,
+                    "item": items[best[0]],
+                    "action": "click",
+                }
                 events.append("actions", {**click, "event_ts_us": now_us + 1_000})
                 pause.wait(0.002)
             events.flush()
@@ -140,9 +145,9 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
             EventsClient(run.events_address) as events,
         ):
             for _ in range(10):
-                answer = predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+                respond = predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
                 for _ in range(2):  # it counts once
-                    click = {"request_id": answer.request_id, "item": 2, "action": "click"}
+                    click = {"request_id": respond.request_id, "item": 2, "action": "click"}
                     events.append("actions", click)
             events.flush()
             until(lambda: counted(predictors[-1]) == (20, 10), "all is counted")
@@ -171,7 +176,7 @@ def inputs_of(batch, row):
 def test_histories_and_attributes_are_learned_from_as_they_were_served(
     tmp_path, monkeypatch, model
 ):
-    rng, answered = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
+    rng, responded = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
     served, learned = {}, {}
 
     def observe(records, batch, _):
@@ -192,10 +197,10 @@ def test_histories_and_attributes_are_learned_from_as_they_were_served(
                 "price": rng.random(),
                 "look": rng.random(3),
             }
-            answer = client.predict({"user_id": int(rng.integers(3))}, candidates)
+            respond = client.predict({"user_id": int(rng.integers(3))}, candidates)
             for row, item in enumerate(items):
-                served[answer.request_id, item] = inputs_of(answered[-1], row)
-            client.feedback(answer, items[1])
+                served[respond.request_id, item] = inputs_of(responded[-1], row)
+            client.feedback(respond, items[1])
             return len({tuple(ids["before"]) for ids, _ in served.values()}) > 4
 
         until(visit, "histories have changed between requests")
@@ -204,7 +209,7 @@ def test_histories_and_attributes_are_learned_from_as_they_were_served(
 
 
 def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypatch):
-    answered, join = answered_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
+    responded, join = answered_batches(monkeypatch), {"labels": {"click": {"window": "1h"}}}
     with (
         looping(tmp_path, features=REMEMBERED, join=join) as (run, _),
         Client(run.addresses, run.events_address, timeout_s=60.0) as client,
@@ -217,7 +222,9 @@ def test_a_click_is_in_the_history_before_its_example_is_due(tmp_path, monkeypat
 
         def known():
             client.predict({"user_id": 1}, [{"item_id": 5}], event_ts_us=later_us + 8_000_000)
-            return answered[-1].columns["before"].fids.tolist(), answered[-1].dense[:, :1].tolist()
+            return responded[-1].columns["before"].fids.tolist(), responded[-1].dense[
+                :, :1
+            ].tolist()
 
         until(lambda: known() == ([fid(2, 5)], [[1.0]]), "the click and the price are known")
         assert run.progress().examples == 0

@@ -14,8 +14,9 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
-from trilith.job.plan import Learned, with_options
+from trilith.job import parse_job
+from trilith.job.plan import TrainedModel, with_options
+from trilith.job.planner import resolve
 from trilith.ps.store.description import describe
 
 if TYPE_CHECKING:
@@ -73,6 +74,6 @@ def test_numbers_keep_their_scale_where_the_store_knows_no_features(
     dense = {name: one for name, one in described.dense.items() if name != "quantiles"}
     today = plan_of(model, tmp_path, spelled_out=False)
     assert today.examples.features.layout.normalised == ("price",)
-    by_place = today.fitted(Learned(replace(described, dense=dense, features=None)))
+    by_place = today.fitted(TrainedModel(replace(described, dense=dense, features=None)))
     assert by_place.examples.features.layout.normalised == ()
-    assert by_place.shards == today.fitted(Learned(described)).shards
+    assert by_place.shards == today.fitted(TrainedModel(described)).shards

@@ -14,8 +14,9 @@ from safetensors.numpy import save_file
 from tests.e2e.shop import ITEM, query, records, shop_job, stored, train
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.recovery import check_plan
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.encoder.files import EncoderSpec
 from trilith.model.encoder.text_encoder import text_encoder
@@ -131,8 +132,8 @@ def served(job):
     """Return the vector of a title in a request, and the one that the store keeps for an item, as a new process finds them."""
     text_encoder.cache_clear()
     predictor = stored(job).predictor(SystemClock())
-    asked = query(predictor, {}, [{"item": "new", "title": "red lamp"}, {"item": "i0"}])
-    return [*predictor.batch_of(asked).dense]
+    requested = query(predictor, {}, [{"item": "new", "title": "red lamp"}, {"item": "i0"}])
+    return [*predictor.batch_of(requested).dense]
 
 
 def validated(job, *reset):

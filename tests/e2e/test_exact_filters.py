@@ -14,10 +14,10 @@ from tests.e2e.test_recommend import SERVE, kept
 from trilith import Between, Not
 from trilith.model.features import Numeric
 from trilith.model.features.exact_numbers import exact_numbers
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.missing import USUAL_MISSING
+from trilith.serving.server.http_api import _recommend_message
 from trilith.serving.server.json_messages import RecommendRequest
-from trilith.serving.server.over_http import _recommend_message
 
 SMALL = [None, 0, 19.98, 19.99, 5994.99, 5995, 24999.99, 25000, 20260301, 20260302]
 LARGE = [2**53, 2**53 + 1, 2**53 + 2, 2**63 - 1, 2**63 + 1, 2**64 - 2, 2**64 - 1, -(2**62) - 1]
@@ -82,7 +82,9 @@ def test_a_store_without_exact_values_filters_by_estimates(tmp_path) -> None:
 def test_short_decimals_are_estimated_exactly(transform) -> None:
     values = np.append(np.random.default_rng(1).integers(-9_999, 9_999, 500) / 100, [0, -1, 5e6])
     feature = Numeric("x", "x", transform=transform, normalised=True)
-    inputs = feature.extract(Rows(pa.record_batch({"x": values}), np.zeros(len(values), np.int64)))
+    inputs = feature.extract(
+        InputRows(pa.record_batch({"x": values}), np.zeros(len(values), np.int64))
+    )
     assert feature.estimated(inputs).tolist() == values.tolist()
 
 

@@ -13,8 +13,9 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query
 from trilith.tools.stored_model import load_stored_model
@@ -47,10 +48,10 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
     [records] = pa.Table.from_batches(chunks).combine_chunks().to_batches()
     later = records.slice(RECORDS)
     nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"])
-    answer = model.predictor(clock).explore(
+    respond = model.predictor(clock).explore(
         Query(later.select(COLUMNS), nothing, 0), Explore(Ucb()), ""
     )
-    low, high = answer.interval(0.8)
+    low, high = respond.interval(0.8)
     truth = later["true_probability"].to_numpy()
     is_inside = (low < truth) & (truth < high)
     ids, counts = np.unique(records["item_id"].to_numpy()[:RECORDS], return_counts=True)
@@ -70,7 +71,7 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
         ({"label": {"column": "item_price", "loss": "squared"}}, "a single label that is 0 or 1"),
     ],
 )
-def test_a_model_that_cannot_know_how_sure_it_is_is_refused(
+def test_a_model_that_cannot_know_how_sure_it_is_is_rejected(
     changes: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(JobFileError, match=said) as error:

@@ -146,8 +146,8 @@ def learn_what_is_good(run: LocalRun, source: Followed) -> None:
     for upto in range(BAD - 3 * WINDOW, BAD + 1, WINDOW):
         learn(run, source, upto)
         until(lambda: event_ts_us(run) == run.target.status().event_ts_us, "a checkpoint of it")
-        looked_s = guard._looked_s
-        until(lambda: guard._looked_s > looked_s, "the guard looks")  # noqa: B023
+        polled_s = guard._polled_s
+        until(lambda: guard._polled_s > polled_s, "the guard looks")  # noqa: B023
     until(lambda: guard_of(run).state == "watching", "what is usual is known")
 
 

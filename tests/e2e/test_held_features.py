@@ -17,8 +17,9 @@ from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.serving import serving
 from trilith.cli.app import app
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -49,15 +50,15 @@ def test_whatever_is_asked_has_the_value_of_the_job(
     spec = resolve(parse_job(job_text(features=features))).examples.features
     times = np.zeros(len(places), np.int64)
 
-    def seen(values: list[int | None], *, asked: bool) -> list[list[float]]:
+    def seen(values: list[int | None], *, requested: bool) -> list[list[float]]:
         columns = pa.RecordBatch.from_pydict({"place": pa.array(values, pa.int64())})
-        found = spec.extract(columns, times, asked=asked)
+        found = spec.extract(columns, times, requested=requested)
         return [*(one.fids.tolist() for one in found.columns.values()), *found.dense.T.tolist()]
 
-    assert seen(places, asked=True) == seen([value] * len(places), asked=False)
+    assert seen(places, requested=True) == seen([value] * len(places), requested=False)
 
 
-def test_a_value_that_the_feature_cannot_use_is_refused() -> None:
+def test_a_value_that_the_feature_cannot_use_is_rejected() -> None:
     features = [{"name": "place", "kind": "numeric", "in_requests": "top"}]
     with pytest.raises(JobFileError, match="'place': in_requests: 'top' is not a number"):
         resolve(parse_job(job_text(features=features)))

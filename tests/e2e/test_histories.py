@@ -15,8 +15,9 @@ from tests.e2e.serving import answered_batches, serving
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 
@@ -148,20 +149,20 @@ def test_examples_see_what_a_plain_replay_does(tmp_path: Path, name: str) -> Non
 def test_a_request_that_names_ids_alone_gets_what_the_user_acted_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answered = answered_batches(monkeypatch)
+    responded = answered_batches(monkeypatch)
     shown, replay = stream(), Replay()
     replay.seen(shown, paged=False)
     plan = written(tmp_path, shown, model=DEEP, train={"batch_size": 50, "shards": 2})
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
 
-        def answer(user: int | None) -> list[list[int]]:
+        def respond(user: int | None) -> list[list[int]]:
             client.predict({} if user is None else {"user": user}, [{"item": 1}, {"item": 2}])
-            return items_of(answered[-1])
+            return items_of(responded[-1])
 
         users = range(1, 9)
         expected = [[replay.of(user)] * 2 for user in users]
-        until(lambda: [*map(answer, users)] == expected, "all that they did is known")
-        assert answer(77) == answer(None) == [[], []]
+        until(lambda: [*map(respond, users)] == expected, "all that they did is known")
+        assert respond(77) == respond(None) == [[], []]
 
 
 RENAMED = {**FEATURES[1], "name": "article", "column": "item", "slot": ITEM_SLOT}
@@ -213,9 +214,9 @@ def test_a_store_goes_on_with_other_histories(
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused_in_a_sentence(
+def test_what_makes_no_sense_is_rejected_in_a_sentence(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
-    with pytest.raises(JobFileError) as refused:
+    with pytest.raises(JobFileError) as rejected:
         written(tmp_path, stream(1), **changes)
-    assert says in str(refused.value)
+    assert says in str(rejected.value)

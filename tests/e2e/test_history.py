@@ -26,10 +26,11 @@ from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import StagedSource
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
-from trilith.job.resolve_runtime import Spread
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.job.stream import open_stream
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
@@ -85,10 +86,10 @@ def until(second: int) -> str:
 def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str]]:
     said: list[str] = []
     plan = resolve(load_job(job), **options)
-    with LocalRun(plan, clock=SystemClock(), serve=False, say=said.append) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=False, notify=said.append) as run:
         progress = run.run(threading.Event())
         [led] = run.coordinator.job.leaders.all().values()
-        status = led.seat.port.hello().status
+        status = led.instance.port.hello().status
     assert status is not None
     return progress, dict(status.positions), said
 
@@ -237,9 +238,11 @@ LOG = {"format": "log", "path": "events"}
         ),
     ],
 )
-def test_what_could_not_take_each_event_once_is_refused(changes: dict[str, Any], told: str) -> None:
+def test_what_could_not_take_each_event_once_is_rejected(
+    changes: dict[str, Any], reported: str
+) -> None:
     settings = {"source": PRESENT, "stages": {"history": PAST}, "event_time": TIMED, **changes}
-    with pytest.raises(JobFileError, match=re.escape(told)):
+    with pytest.raises(JobFileError, match=re.escape(reported)):
         resolve(parse_job(job_text(label={"column": "click"}, **settings)), source=NoSource())
 
 
@@ -248,7 +251,7 @@ def test_on_a_cluster_the_boundary_is_named() -> None:
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
     )
     with pytest.raises(JobFileError, match=r"stages\.until: is missing; on a cluster"):
-        resolve(parse_job(text), source=NoSource(), spread=Spread(), store="kept")
+        resolve(parse_job(text), source=NoSource(), spread=ProcessCounts(), store="kept")
 
 
 def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:

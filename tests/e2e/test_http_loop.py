@@ -21,10 +21,11 @@ from trilith import Between, Client, Not
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cli.app import app
-from trilith.ingest.events_service.over_http import _why_barred
+from trilith.ingest.events_service.http_endpoints import _why_barred
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.sources.log_source import LogSource
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 pytestmark = pytest.mark.system
 
@@ -98,9 +99,9 @@ def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, langua
 def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
     web, events = loop
     stream = f"of-{len(body)}"
-    answer = web.ask(f"/v1/events/{stream}", body).body
-    assert f"does not train on stream '{stream}'" in answer.pop("warning")
-    assert answer == {"records": 2, "is_repeated": False}
+    respond = web.ask(f"/v1/events/{stream}", body).body
+    assert f"does not train on stream '{stream}'" in respond.pop("warning")
+    assert respond == {"records": 2, "is_repeated": False}
     assert web.ask(f"/v1/events/{stream}", b'{\n"n": 3\n}').body["records"] == 1
     found = records_of(events / stream)
     assert [one["n"] for one in found] == [1, 2, 3]
@@ -130,10 +131,10 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),
     ],
 )
-def test_wrong_events_are_told_why(loop, path: str, body, told: str) -> None:
+def test_wrong_events_are_told_why(loop, path: str, body, reported: str) -> None:
     status, _, message = loop[0].ask(path, body).error
     assert status == 400
-    assert told in message
+    assert reported in message
 
 
 def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path) -> None:
@@ -152,8 +153,8 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
 
 
 def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:
-    answer = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
-    assert answer.error[:2] == (403, "PERMISSION_DENIED")
+    respond = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
+    assert respond.error[:2] == (403, "PERMISSION_DENIED")
 
 
 def test_the_port_lets_nobody_in_whom_the_events_service_keeps_out() -> None:
@@ -175,13 +176,16 @@ def test_each_service_has_its_own_tokens_also_with_several_processes(tmp_path: P
         "serve": {**SERVE, "processes": 2, "tokens": [{"file": "serve.token"}]},
         "events": {**LOOP["events"], "tokens": [{"file": "events.token", "calls_per_s": 0.001}]},
     }
-    asked, click = {"candidates": [{"item": "lamp"}]}, {"request_id": "r", "item": "lamp"}
+    requested, click = {"candidates": [{"item": "lamp"}]}, {"request_id": "r", "item": "lamp"}
     with looping(tmp_path, features=FEATURES, **sections) as (run, _):
-        asking, telling = web_of(run, "token-of-serve"), web_of(run, "token-of-events")
-        until(lambda: asking.status("/readyz") == 200)
-        assert [web.ask("/v1/predict", asked).status for web in (asking, telling)] == [200, 401]
-        told = [web.ask("/v1/feedback", click).status for web in (asking, telling, telling)]
-        assert told == [401, 200, 429]
+        requesting, telling = web_of(run, "token-of-serve"), web_of(run, "token-of-events")
+        until(lambda: requesting.status("/readyz") == 200)
+        assert [web.ask("/v1/predict", requested).status for web in (requesting, telling)] == [
+            200,
+            401,
+        ]
+        reported = [web.ask("/v1/feedback", click).status for web in (requesting, telling, telling)]
+        assert reported == [401, 200, 429]
 
 
 def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
@@ -194,7 +198,7 @@ def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
             in web.ask("/v1/feedback", {"request_id": "r", "item": 1}).error[2]
         )
         where = {"brand": {"none_of": ["b1"]}, "price": {"at_most": 50}}
-        asked = {"context": {"user": "u1"}, "k": 3, "where": where, "exclude": ["i2"]}
+        requested = {"context": {"user": "u1"}, "k": 3, "where": where, "exclude": ["i2"]}
 
         def are_same() -> bool:
             """Not while it learns."""
@@ -204,13 +208,13 @@ def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
                 where={"brand": Not("b1"), "price": Between(None, 50)},
                 exclude="i2",
             )
-            answer = web.ask("/v1/recommend", asked).body
-            found = answer.get("items"), answer.get("probabilities")
+            respond = web.ask("/v1/recommend", requested).body
+            found = respond.get("items"), respond.get("probabilities")
             return len(wanted.items) == 3 and found == (
                 list(wanted.items),
                 wanted.probabilities.tolist(),
             )
 
         until(are_same)
-        wrong = web.ask("/v1/recommend", {**asked, "where": {"colour": "red"}})
+        wrong = web.ask("/v1/recommend", {**requested, "where": {"colour": "red"}})
         assert (wrong.status, "colour" in json.dumps(wrong.body)) == (400, True)

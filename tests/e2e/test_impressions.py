@@ -13,8 +13,9 @@ import pytest
 from typer.testing import CliRunner
 
 from trilith.cli.app import app
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 
 pytestmark = pytest.mark.system
 
@@ -22,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 LOG = ROOT / "examples" / "data" / "headlines.jsonl"
 PAGES = [json.loads(line) for line in LOG.read_text(encoding="utf-8").splitlines()]
 LISTS = ("shown", "sections", "clicked")
-FIGURES = (
+METRICS = (
     "examples",
     "auc",
     "log_loss",
@@ -104,7 +105,7 @@ def test_separated_texts_and_columns_of_lists_are_the_same_log(
         ({"format": "parquet", "path": "log.parquet"}, EXPLODE),
     ):
         found = trained(job(tmp_path, source, explode=explode))
-        assert {name: found[name] for name in FIGURES} == {name: expected[name] for name in FIGURES}
+        assert {name: found[name] for name in METRICS} == {name: expected[name] for name in METRICS}
         assert found["windows"] == expected["windows"]
 
 
@@ -170,7 +171,7 @@ def test_a_job_that_is_cut_off_counts_every_impression_once(tmp_path: Path) -> N
         ({"explode": {**EXPLODE, "position": "section"}}, "would be created twice"),
     ],
 )
-def test_a_job_that_cannot_be_meant_is_refused(
+def test_a_job_that_cannot_be_meant_is_rejected(
     tmp_path: Path, changes: dict[str, Any], words: str
 ) -> None:
     file = job(tmp_path, {"format": "jsonl", "path": str(LOG)}, **changes)

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.ingest.joiner.reference import Action, Impression
-from tests.ingest.kafka.broker import ANSWER_S, broker, make_topic, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
 from tests.more import more
 from trilith.cli.app import app
 from trilith.ingest.errors import SinkError
@@ -26,7 +26,7 @@ from trilith.ingest.joiner.store import Changes, JoinState, JoinStore, saved_sta
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.producer import TopicProducer
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 from trilith.job import load_job
 from trilith.job.open_join import open_join
 
@@ -85,7 +85,7 @@ class Loop:
         )
         for one, value in zip(records, values, strict=True):
             producer.produce(self.topics[stream], value, key=one.request_id)
-        assert producer.flush(ANSWER_S) == 0
+        assert producer.flush(CALL_TIMEOUT_S) == 0
 
     def join(self, *parts: int) -> None:
         for part in parts:
@@ -106,7 +106,7 @@ class Loop:
         ]
 
     def rows(self, stream: str, payload: Any = "json") -> list[list[dict[str, Any]]]:
-        source = KafkaSource(
+        source = KafkaTopicSource(
             KafkaTopic(self.servers, self.topics[stream]), KafkaView(payload, follow=False)
         )
         return [
@@ -161,7 +161,7 @@ def test_actions_without_keys_are_read_by_all_joiners(
 def test_a_misplaced_action_reaches_the_running_joiner_that_owns_it(
     servers: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inputs, "_LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr(inputs, "_POLL_EVERY_S", 0.1)
     loop = Loop(servers, tmp_path)
     job = load_job(loop.job(lateness="1h"))
     stray = next(one for one in ACTED if owner(one) == 1)

@@ -15,7 +15,7 @@ from tests.ingest.joiner.reference import Action, Impression
 from tests.ingest.kafka.broker import broker, make_topic, produce
 from trilith.cli.app import app
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +47,7 @@ def test_topics_are_joined_once_however_often_the_joiner_starts(tmp_path: Path) 
             result = CliRunner().invoke(app, ["join", str(job), "--to-end"])
             assert result.exit_code == 0, result.output
         view = KafkaView(columns=("request_id", "item", "click"), follow=False)
-        read = KafkaSource(KafkaTopic(servers, "examples"), view).read("examples/0", 0)
+        read = KafkaTopicSource(KafkaTopic(servers, "examples"), view).read("examples/0", 0)
         found = Counter(
             (row["request_id"], row["item"], row["click"])
             for chunk in read

@@ -24,13 +24,13 @@ def objects(text: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.system
-def test_the_progress_of_a_run_has_all_its_figures(tmp_path: Path) -> None:
+def test_the_progress_of_a_run_has_all_its_metrics(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     result = CliRunner(env={"TRILITH_LOG": "json"}).invoke(app, ["train", str(job)])
     assert result.exit_code == 0, result.output
-    told = objects(result.stderr)
-    assert all(one["at"].endswith("+00:00") and one["level"] == "info" for one in told)
-    progress = [one for one in told if one["message"] == "progress"][-1]
+    reported = objects(result.stderr)
+    assert all(one["at"].endswith("+00:00") and one["level"] == "info" for one in reported)
+    progress = [one for one in reported if one["message"] == "progress"][-1]
     assert (progress["state"], progress["examples"], progress["store"]) == ("finished", 2_000, "ok")
 
 
@@ -45,10 +45,10 @@ def test_a_record_is_one_line_whatever_it_says() -> None:
             "trilith.ps", logging.ERROR, __file__, 1, "%s failed", ("saving",), sys.exc_info()
         )
     handler.emit(record)
-    [told] = objects(stream.getvalue())
-    assert (told["level"], told["logger"], told["message"]) == (
+    [reported] = objects(stream.getvalue())
+    assert (reported["level"], reported["logger"], reported["message"]) == (
         "error",
         "trilith.ps",
         "saving failed",
     )
-    assert "ValueError: invalid literal" in told["exception"]
+    assert "ValueError: invalid literal" in reported["exception"]

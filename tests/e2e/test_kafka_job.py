@@ -18,9 +18,10 @@ from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -111,7 +112,7 @@ def test_a_later_run_goes_on_where_the_topic_was_left(tmp_path: Path, servers: s
         ({"servers": "nowhere:1"}, r"source\.topic"),
     ],
 )
-def test_a_source_that_cannot_work_is_refused(
+def test_a_source_that_cannot_work_is_rejected(
     tmp_path: Path, source: dict[str, Any], message: str
 ) -> None:
     text = job_text(source={"format": "kafka", **source}, label=LABEL)
@@ -120,7 +121,7 @@ def test_a_source_that_cannot_work_is_refused(
 
 
 @pytest.mark.system
-def test_a_column_that_no_message_has_is_refused(tmp_path: Path, servers: str) -> None:
+def test_a_column_that_no_message_has_is_rejected(tmp_path: Path, servers: str) -> None:
     make_topic(servers, "named", 1)
     produce(servers, "named", [b'{"user_id": 1, "item": 2, "click": 1}'])
     source = {"format": "kafka", "servers": servers, "topic": "named"}

@@ -124,11 +124,11 @@ def test_validate_says_whose_names_are_kept(tmp_path: Path) -> None:
 def test_names_change_nothing_that_is_learned(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     write_log(tmp_path / "log", "1.csv", 1_000_000)
-    figures = []
+    metrics = []
     for keep in (False, True):
         out = tmp_path / f"{keep}.json"
         given = ("--store", tmp_path / f"{keep}", "--json", out, "--quiet")
         assert run("train", job(tmp_path, keep=keep), *given).exit_code == 0
         found = json.loads(out.read_text(encoding="utf-8"))
-        figures.append([found[name] for name in ("auc", "log_loss", "rows_admitted")])
-    assert figures[0] == figures[1]
+        metrics.append([found[name] for name in ("auc", "log_loss", "rows_admitted")])
+    assert metrics[0] == metrics[1]

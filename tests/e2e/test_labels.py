@@ -12,8 +12,9 @@ import pytest
 from tests.cluster.recipes import rows, run
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
         ),
     ],
 )
-def test_settings_that_exclude_one_another_are_refused(
+def test_settings_that_exclude_one_another_are_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):
@@ -158,10 +159,10 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     with LocalRun(plan, clock=SystemClock(), serve=True) as served:
         served.start_servers()
         with PredictClient(served.addresses, timeout_s=60.0) as client:
-            answer = client.predict({}, [{"recipe": "c0"}, {"recipe": "c2"}])
-    np.testing.assert_array_equal(answer.heads["cooked"], answer.probabilities)
-    assert list(answer.heads) == ["cooked", "time"]
-    got = np.stack([*answer.heads.values()], axis=1)
+            respond = client.predict({}, [{"recipe": "c0"}, {"recipe": "c2"}])
+    np.testing.assert_array_equal(respond.heads["cooked"], respond.probabilities)
+    assert list(respond.heads) == ["cooked", "time"]
+    got = np.stack([*respond.heads.values()], axis=1)
     np.testing.assert_allclose(got, [scored[0], scored[2]], rtol=1e-3)
 
 
@@ -181,7 +182,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_several_labels_cannot_have_is_refused(
+def test_what_several_labels_cannot_have_is_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):

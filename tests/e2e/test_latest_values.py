@@ -12,7 +12,8 @@ from tests.e2e.jobs import job_text
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.model.features.statistics import Statistics
 from trilith.model.fids import fid
 from trilith.tools.stored_model import load_stored_model
@@ -81,8 +82,8 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     nothing = pa.nulls(len(IDS))
     columns = {"user": IDS, "item": IDS, "brand": nothing, "picture": nothing, "clicked": [0] * 12}
     examples = stored.plan.examples
-    asked = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
-    batch = stored.predictor(ManualClock()).completed(asked)
+    requested = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
+    batch = stored.predictor(ManualClock()).completed(requested)
     assert batch.columns["brand"].fids.tolist() == [fid(3, brand) for brand in brands]
     assert batch.dense[:, examples.features.layout.spans["picture"].start].tolist() == brands
     assert batch.columns["before"].fids.tolist() == [fid(2, i) for own in histories for i in own]

@@ -11,8 +11,9 @@ import pytest
 from tests.e2e.jobs import job_text, write_job
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,7 +87,7 @@ def test_appended_lines_and_new_files_are_learned_and_a_later_run_goes_on(tmp_pa
         ({}, r"train\.passes: .*no end"),
     ],
 )
-def test_what_asks_for_an_end_is_refused(
+def test_what_asks_for_an_end_is_rejected(
     tmp_path: Path, sections: dict[str, str], message: str
 ) -> None:
     append(tmp_path / "a.jsonl", 0, 10)

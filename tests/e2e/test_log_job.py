@@ -21,8 +21,9 @@ from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.log.retention import committed_offsets
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -88,7 +89,7 @@ def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> N
     assert found == learned(file)
 
 
-def test_a_column_that_no_record_has_is_refused_at_its_key(tmp_path: Path) -> None:
+def test_a_column_that_no_record_has_is_rejected_at_its_key(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(
             pa.record_batch({"user_id": ["a"], "item": ["b"], "event_ts_us": [1], "click": [1]})
@@ -137,7 +138,7 @@ def test_who_trains_on_a_log_is_told_that_it_may_go_on(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(pa.RecordBatch.from_pydict({"user_id": [1, 2], "click": [1, 0]}))
     user = [{"name": "user", "kind": "categorical", "column": "user_id"}]
-    for arguments, told in (([], True), (["--max-examples", "1"], False)):
+    for arguments, reported in (([], True), (["--max-examples", "1"], False)):
         log_source = {"format": "log", "path": "clicks"}
         job = write_job(
             tmp_path,
@@ -148,7 +149,7 @@ def test_who_trains_on_a_log_is_told_that_it_may_go_on(tmp_path: Path) -> None:
         )
         found = CliRunner().invoke(app, ["train", str(job), "--no-report", *arguments])
         assert found.exit_code == 0, found.output
-        assert ("source.follow: true" in found.output) == told
+        assert ("source.follow: true" in found.output) == reported
 
 
 def test_a_log_has_no_url(tmp_path: Path) -> None:

@@ -54,29 +54,29 @@ def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -
         assert [one.name for one in run.target.models()] == ["champion"]
 
 
-def test_what_cannot_be_served_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> None:
     segment = {"name": "segment", "kind": "categorical", "column": "user_segment"}
     wider = learned(tmp_path, "wider", features=[segment])
     with serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run:
         target = run.target
 
-        def refused(source: ModelSource, kind: type[PsError], match: str) -> None:
+        def rejected(source: ModelSource, kind: type[PsError], match: str) -> None:
             with pytest.raises(kind, match=match):
                 target.add_model(source, 0.0, new_columns=False)
 
-        refused(source_of(tmp_path, "new"), NoCheckpointError, "holds no model yet")
+        rejected(source_of(tmp_path, "new"), NoCheckpointError, "holds no model yet")
         alike = source_of(tmp_path, "champion", features=[segment])
         alike = replace(alike, store=str(tmp_path / "store-wider"))
-        refused(alike, SpecError, "is already served; rename the other job")
-        refused(
+        rejected(alike, SpecError, "is already served; rename the other job")
+        rejected(
             ModelSource("", job_text(job="x"), "x.yaml"), NoStoreError, "needs a checkpoint store"
         )
-        refused(ModelSource("", "job: [", "x.yaml"), SpecError, "x.yaml")
+        rejected(ModelSource("", "job: [", "x.yaml"), SpecError, "x.yaml")
         # Whoever may add models gets neither the secrets of this process nor has it run code.
-        refused(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")
+        rejected(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")
         band = {"band": {"function": "no_such_module:f", "of": {"user_id": "number"}}}
-        refused(source_of(tmp_path, "new", computed=band), SpecError, "code is not added")
-        refused(wider, SpecError, "reads user_segment, which no served model reads")
+        rejected(source_of(tmp_path, "new", computed=band), SpecError, "code is not added")
+        rejected(wider, SpecError, "reads user_segment, which no served model reads")
         past = learned(tmp_path, "past", source={"format": "synthetic", "records": 500})
         target.add_model(past, 0.0, new_columns=False)
         until(lambda: is_ready(target, "past"))

@@ -13,7 +13,8 @@ import yaml
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec, SyntheticClicks
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,8 @@ from tests.e2e.jobs import write_job
 from tests.e2e.plans import Job, plan_of
 from trilith.cluster.coordinator.stream_state import uneven_partitions
 from trilith.ingest.errors import SourceError
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.stream import passes
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.description import describe
@@ -63,8 +64,8 @@ def test_a_checkpoint_tells_of_which_partitions_shards_have_different_parts() ->
 def test_what_some_shard_lacks_of_a_file_that_is_gone_is_counted_as_lost(logs: Path) -> None:
     first, second = plan_for(logs).source.partitions()
     (logs / "1.csv").unlink()
-    standings = [{first: 30, second: 10}, {first: 12, second: 10}]
-    [(_, stream)] = passes(plan_for(logs), [first, second], standings, {})
+    states = [{first: 30, second: 10}, {first: 12, second: 10}]
+    [(_, stream)] = passes(plan_for(logs), [first, second], states, {})
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file is gone"):
         found.extend(stream)

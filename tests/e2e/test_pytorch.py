@@ -24,8 +24,9 @@ from tests.model.gradients import check_gradients
 from tests.model.references import example_batch, random_inputs
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.model.models.torch_onnx import Runtime
 from trilith.ps.dense import DenseStore
 from trilith.serving.client import PredictClient
@@ -107,12 +108,12 @@ def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
     job = shop_job(tmp_path, model={**TORCH, "served_by": "onnx"}, label=None, labels=labels)
     check_export(job)
     predictor = stored(job).predictor(SystemClock())
-    asked = query(predictor, {}, records(30))
-    by_torch = predictor.predict(asked).probabilities
-    predictor.rehearse()
+    requested = query(predictor, {}, records(30))
+    by_torch = predictor.predict(requested).probabilities
+    predictor.warm_up_model()
     calls, call = [], Runtime.__call__
     monkeypatch.setattr(Runtime, "__call__", lambda *given: calls.append(1) or call(*given))
-    np.testing.assert_allclose(predictor.predict(asked).probabilities, by_torch, atol=1e-5)
+    np.testing.assert_allclose(predictor.predict(requested).probabilities, by_torch, atol=1e-5)
     assert calls == [1]
 
 
@@ -122,7 +123,7 @@ def test_pytorch_answers_for_a_module_that_cannot_be_exported_and_the_log_says_s
 ) -> None:
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
-    assert 0 < stored(job).predictor(SystemClock()).rehearse().probabilities[0] < 1
+    assert 0 < stored(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
     assert "Does cannot be exported to ONNX: " in caplog.text
 
 
@@ -136,7 +137,7 @@ def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
         PredictClient(run.addresses, timeout_s=60.0) as client,
     ):
 
-        def answer():
+        def respond():
             return client.predict(*ASKED).probabilities.tolist()
 
         until(lambda: run.progress().examples, "something is learned")
@@ -144,12 +145,12 @@ def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
         at_rest(run)
         snapshot = run.target.create_snapshot("then")
         caught_up(run)
-        then = answer()
+        then = respond()
         run.target.resume("training")
-        until(lambda: answer() != then, "it has learned more")
+        until(lambda: respond() != then, "it has learned more")
         run.target.pause("training")
         run.target.rollback(snapshot.epoch, {}, dry_run=False)
-        until(lambda: answer() == then, "it answers as it did")
+        until(lambda: respond() == then, "it answers as it did")
 
 
 @pytest.mark.system

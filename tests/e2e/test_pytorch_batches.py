@@ -8,8 +8,9 @@ import pytest
 from tests.e2e.exported import check_export
 from tests.e2e.shop import BEFORE, ITEM, USER, query, records, shop_job, stored, train
 from trilith.base.clock import SystemClock
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")

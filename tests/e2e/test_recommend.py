@@ -31,8 +31,9 @@ from tests.more import more
 from trilith import Between, Client, Not
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
@@ -202,9 +203,9 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
         ({"where": {"price": "cheap"}}, "'cheap' in its filter is not a number"),
     ],
 )
-def test_a_wrong_request_is_told_what_to_change(shop, asked, says) -> None:
+def test_a_wrong_request_is_told_what_to_change(shop, requested, says) -> None:
     with pytest.raises(RequestRefusedError, match=says):
-        shop[0].recommend(**({"context": {}} | asked))
+        shop[0].recommend(**({"context": {}} | requested))
 
 
 def test_the_requests_of_a_load_test_have_vectors_that_the_model_takes(shop) -> None:
@@ -258,15 +259,15 @@ def test_new_items_come_and_what_was_recommended_is_learned_from(tmp_path, proce
 
         def clicks_until_it_is_gone() -> bool:
             """On a busy machine one click may miss its window of 300 ms."""
-            answer = client.recommend({"user_id": 1})
-            if "7" in answer.items:
-                client.feedback(answer, 7)
-            return answer.items == ("8",)
+            respond = client.recommend({"user_id": 1})
+            if "7" in respond.items:
+                client.feedback(respond, 7)
+            return respond.items == ("8",)
 
         until(clicks_until_it_is_gone, "the user has had the other")
 
 
-def test_a_job_that_cannot_recommend_is_refused() -> None:
+def test_a_job_that_cannot_recommend_is_rejected() -> None:
     for serve, says in (
         ({"recommend": {"item": "itm"}}, "did you mean item"),
         ({**SERVE, "parts": 2}, "needs all embeddings"),

@@ -26,11 +26,12 @@ from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
-from trilith.job import load_job, parse_job, resolve
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+from trilith.job import load_job, parse_job
 from trilith.job.document import ErrorLocations
 from trilith.job.errors import JobFileError
 from trilith.job.open_kafka import open_producer
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -148,12 +149,14 @@ def test_validate_counts_what_cannot_be_decoded(
     values = [write({"user_id": n, "item_id": "a", "click": n % 2 == 0}) for n in range(100)]
     source = topic_of(brokers, [*values, values[0][:-1]], payload="avro")
     job = write_job(tmp_path, source={**source, "registry": {"url": registry.url}}, label=LABEL)
-    told = CliRunner().invoke(app, ["job", "validate", str(job)])
-    assert told.exit_code == 0, told.output
-    assert "not Avro of the schema that it names" in " ".join(told.output.split())
+    reported = CliRunner().invoke(app, ["job", "validate", str(job)])
+    assert reported.exit_code == 0, reported.output
+    assert "not Avro of the schema that it names" in " ".join(reported.output.split())
     job = write_job(tmp_path, source={**source, "payload": "json"}, label=LABEL)
-    told = CliRunner().invoke(app, ["job", "validate", str(job)])
-    assert "set payload: avro or payload: protobuf, and registry" in " ".join(told.output.split())
+    reported = CliRunner().invoke(app, ["job", "validate", str(job)])
+    assert "set payload: avro or payload: protobuf, and registry" in " ".join(
+        reported.output.split()
+    )
 
 
 @pytest.mark.parametrize("by", ["password", "token", *more(["oauth"])])
@@ -185,12 +188,12 @@ def test_who_logs_in_is_let_in_and_no_secret_is_told(
     registry.authorization = header
     welcome = CliRunner().invoke(app, ["job", "validate", str(job)])
     assert welcome.exit_code == 0, welcome.output
-    assert "/schemas/ids/1" in registry.asked
+    assert "/schemas/ids/1" in registry.requested
     registry.authorization = "another"
-    told = CliRunner().invoke(app, ["job", "validate", str(job)])
-    assert told.exit_code == 3
-    assert "denies access (HTTP 401)" in " ".join(told.output.split())
-    shown = "".join((welcome.output + told.output).split()) + repr(load_job(job))
+    reported = CliRunner().invoke(app, ["job", "validate", str(job)])
+    assert reported.exit_code == 3
+    assert "denies access (HTTP 401)" in " ".join(reported.output.split())
+    shown = "".join((welcome.output + reported.output).split()) + repr(load_job(job))
     assert SECRET not in shown
     assert basic not in shown
 
@@ -215,9 +218,9 @@ def test_both_sides_of_tls_are_checked(tmp_path: Path, brokers: MockCluster) -> 
             open_with(ca="stranger.pem", cert="client.pem", key="client.key")
         with pytest.raises(SourceError, match=r"check source\.registry"):
             open_with(ca="authority.pem")
-        assert not registry.asked
+        assert not registry.requested
         open_with(ca="authority.pem", cert="client.pem", key="client.key")
-        assert registry.asked
+        assert registry.requested
 
 
 URL = "http://127.0.0.1:1"
@@ -246,17 +249,17 @@ URL = "http://127.0.0.1:1"
     ],
 )
 @pytest.mark.parametrize("place", ["source", "join"])
-def test_a_registry_that_cannot_work_is_refused_before_anybody_is_asked(
-    keys: dict[str, Any], told: str, place: str
+def test_a_registry_that_cannot_work_is_rejected_before_anybody_is_asked(
+    keys: dict[str, Any], reported: str, place: str
 ) -> None:
     own = {"servers": "127.0.0.1:1", "payload": "protobuf", **keys}
     section = {
         "source": {"format": "kafka", "topic": "a", **own},
         "join": {"kafka": own, "labels": {"click": {"window": "1m"}}},
     }[place]
-    with pytest.raises(JobFileError, match=f"{place}.*{told}") as refused:
+    with pytest.raises(JobFileError, match=f"{place}.*{reported}") as rejected:
         resolve(parse_job(job_text(label=LABEL, **{place: section})))
-    assert SECRET not in str(refused.value)
+    assert SECRET not in str(rejected.value)
 
 
 def test_actions_of_avro_are_joined_with_what_trilith_has_shown(
@@ -284,9 +287,9 @@ def test_actions_of_avro_are_joined_with_what_trilith_has_shown(
         for item, after_us in ((2, 1_000_000), (3, 11_000_000))
     ]
     produce(brokers.servers, "actions", list(map(write, actions)))
-    told = CliRunner().invoke(app, ["join", str(file), "--to-end"])
-    assert told.exit_code == 0, told.output
+    reported = CliRunner().invoke(app, ["join", str(file), "--to-end"])
+    assert reported.exit_code == 0, reported.output
     view = KafkaView(columns=("item", "click"), follow=False)
-    chunks = KafkaSource(KafkaTopic(brokers.servers, "examples"), view).read("examples/0", 0)
+    chunks = KafkaTopicSource(KafkaTopic(brokers.servers, "examples"), view).read("examples/0", 0)
     found = {row["item"]: row["click"] for chunk in chunks for row in chunk.columns.to_pylist()}
     assert found == {1: 0, 2: 1, 3: 0}

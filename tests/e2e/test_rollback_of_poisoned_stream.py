@@ -105,7 +105,7 @@ def test_poison_is_rolled_back_and_the_metric_recovers(tmp_path: Path) -> None:
             bad = window_auc(run, *POISONED)
             assert good > 0.6
             assert bad < good - 0.1
-            asked = [run.addresses, run.admin_address]
+            requested = [run.addresses, run.admin_address]
             before = answers(run.addresses)
 
             source.end = END  # the stream has gone on meanwhile, in order again
@@ -115,7 +115,7 @@ def test_poison_is_rolled_back_and_the_metric_recovers(tmp_path: Path) -> None:
             until(lambda: run.target.status().state == "finished", "the end of the stream")
             recovered = window_auc(run, POISONED[1] + 2_000, END)
             assert recovered > good - 0.03
-            assert asked == [run.addresses, run.admin_address]
+            assert requested == [run.addresses, run.admin_address]
 
             clean, tables = clean_run(job)
             assert run.digest() == clean["digest"]

@@ -69,9 +69,9 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
             for owner, token in [*job.tokens.items(), ("nobody", None)]:
                 try:
                     outputs.append(repr(call(at[service], token=token, tls=job.tls)))
-                except (RequestRefusedError, AppendError, AdminError) as refusal:
+                except (RequestRefusedError, AppendError, AdminError) as rejection:
                     assert owner != service
-                    outputs.append(f"{refusal!r} {refusal}")
+                    outputs.append(f"{rejection!r} {rejection}")
                 else:
                     assert owner == service
         outputs += [" ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])]
@@ -81,8 +81,8 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
         page = re.search(r"status page: (\S+)", (tmp_path / "said.txt").read_text())
         assert page is not None
         for path in ("status.json", "metrics"):
-            with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as answer:
-                outputs.append(answer.read().decode())
+            with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as respond:
+                outputs.append(respond.read().decode())
         process.terminate()
         process.join(DEADLINE_S)
         assert process.exitcode == 0

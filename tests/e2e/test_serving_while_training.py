@@ -50,7 +50,7 @@ JOBS = {
 
 
 @pytest.fixture(autouse=True)
-def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def _timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine that is busy with other tests may take seconds to read the rows of another part."""
     monkeypatch.setattr(part_exchange, "TIMEOUT_S", 60.0)
 
@@ -115,11 +115,11 @@ def test_replicas_answer_what_the_trainer_would(name: str) -> None:
             # Between two batches, once all that was learned is served.
             caught_up(run)
             for columns in (rows_of(plan, 0, 60), rows_of(plan, 100 * batches, 60)):
-                for asked in (columns, unseen(columns)):
+                for requested in (columns, unseen(columns)):
                     now_us = 1_700_000_000_000_000 + batches
-                    expected = trainers_probabilities(run, plan, asked, now_us)
+                    expected = trainers_probabilities(run, plan, requested, now_us)
                     nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
-                    found = predictor.predict(Query(asked, nothing, now_us))
+                    found = predictor.predict(Query(requested, nothing, now_us))
                     np.testing.assert_allclose(found.probabilities, expected, rtol=0, atol=1e-6)
                     compared += 1
 
@@ -139,7 +139,9 @@ def test_parts_answer_while_shards_are_changed_replaced_and_rolled_back(tmp_path
         14: lambda run: run.target.rollback(some_checkpoint(run, 1).epoch, {}, dry_run=False),
     }
     operated = Operated(job, operations, serve=True)
-    asked = Query(rows_of(plan, 0, 60), pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"]), now_us)
+    requested = Query(
+        rows_of(plan, 0, 60), pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"]), now_us
+    )
     over, answers = threading.Event(), 0
     errors: list[ServingError] = []
     with operated.run as run:
@@ -150,21 +152,21 @@ def test_parts_answer_while_shards_are_changed_replaced_and_rolled_back(tmp_path
             nonlocal answers
             while not over.wait(0.01):  # learning needs the interpreter too
                 try:
-                    predictor.predict(asked)
+                    predictor.predict(requested)
                 except ServingError as error:
                     errors.append(error)
                 answers += 1
 
-        asking = threading.Thread(target=ask)
-        asking.start()
+        requesting = threading.Thread(target=ask)
+        requesting.start()
         operated.learn()
         caught_up(run)
         over.set()
-        asking.join()
+        requesting.join()
         assert (operated.errors, errors) == ({}, [])
         assert answers > 0
-        expected = trainers_probabilities(run, plan, asked.candidates, now_us)
-        found = predictor.predict(asked)
+        expected = trainers_probabilities(run, plan, requested.candidates, now_us)
+        found = predictor.predict(requested)
     np.testing.assert_allclose(found.probabilities, expected, rtol=0, atol=1e-6)
     assert len(found.version.shards) == 3
 
@@ -208,12 +210,12 @@ def test_two_replicas_answer_over_grpc_while_training_goes_on() -> None:
                 with PredictClient(address, timeout_s=60.0) as client:
                     epochs = set()
                     for _ in range(10):
-                        answer = client.predict(user, candidates)
-                        assert answer.probabilities.shape == (20,)
-                        assert np.isfinite(answer.probabilities).all()
-                        assert 0.0 <= answer.staleness_s < 60.0
-                        assert [shard.shard for shard in answer.version.shards] == [0, 1]
-                        epochs.add(answer.version.shards[0].epoch)
+                        respond = client.predict(user, candidates)
+                        assert respond.probabilities.shape == (20,)
+                        assert np.isfinite(respond.probabilities).all()
+                        assert 0.0 <= respond.staleness_s < 60.0
+                        assert [shard.shard for shard in respond.version.shards] == [0, 1]
+                        epochs.add(respond.version.shards[0].epoch)
                     assert min(epochs) >= 1
         finally:
             stop.set()
@@ -236,8 +238,8 @@ def test_after_the_run_it_goes_on_answering_until_it_is_stopped() -> None:
         try:
             until(lambda: run.target.status().state == "finished", "the end of the stream")
             with PredictClient(run.addresses[0], timeout_s=60.0) as client:
-                answer = client.predict({"user_age": 30.0}, [{"item_id": 1}])
-            assert answer.version.shards[0].epoch > 0
+                respond = client.predict({"user_age": 30.0}, [{"item_id": 1}])
+            assert respond.version.shards[0].epoch > 0
             assert thread.is_alive()
         finally:
             stop.set()

@@ -25,10 +25,11 @@ from tests.released import test_data as released
 from tests.released.archives import unpacked
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.ps import dense_slices
 from trilith.ps.dense_slices import slice_of
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
@@ -48,7 +49,7 @@ def slice_from(monkeypatch):
 
 def newest(store):
     location = open_location(str(store))
-    return CheckpointReader(location, Catalog(location).newest_whole())
+    return CheckpointReader(location, CheckpointCatalog(location).newest_intact())
 
 
 def dense_in(store):
@@ -190,22 +191,22 @@ def test_a_running_job_reshards_and_rolls_back_to_sliced_and_unsliced_checkpoint
         train={"batch_size": 256, "grain": "batch", "shards": shards},
     )
 
-    def answer():
+    def respond():
         return client.predict(*ASKED).probabilities.tolist()
 
     def train_and_snapshot(name):
-        before = answer()
+        before = respond()
         live.target.resume("training")
-        until(lambda: answer() != before, "the model has changed")
+        until(lambda: respond() != before, "the model has changed")
         live.target.pause("training")
         at_rest(live)
         epoch = live.target.create_snapshot(name).epoch
         caught_up(live)
-        return epoch, answer()
+        return epoch, respond()
 
     def roll_back(epoch, expected):
         live.target.rollback(epoch, {}, dry_run=False)
-        until(lambda: answer() == expected, f"the replica serves checkpoint {epoch}")
+        until(lambda: respond() == expected, f"the replica serves checkpoint {epoch}")
 
     with (
         serving(resolve(load_job(job))) as live,
@@ -221,7 +222,7 @@ def test_a_running_job_reshards_and_rolls_back_to_sliced_and_unsliced_checkpoint
         roll_back(*unsliced)
         live.target.reshard(3, dry_run=False)
         caught_up(live)
-        assert answer() == unsliced[1]
+        assert respond() == unsliced[1]
         train_and_snapshot("resharded")
         roll_back(*sliced)
         roll_back(*unsliced)

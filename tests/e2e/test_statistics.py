@@ -16,7 +16,7 @@ from tests.conditions import until
 from tests.e2e.processes import ROOT
 from trilith import Job
 from trilith.cli.app import app
-from trilith.serving.predict.direct import DirectReader
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import packed_request
 
@@ -68,8 +68,8 @@ def trained(folder: Path, text: str) -> dict[str, Any]:
     command = ["train", str(folder / "job.yaml"), "--json", str(folder / "figures.json")]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
-    figures: dict[str, Any] = json.loads((folder / "figures.json").read_text())
-    return figures
+    metrics: dict[str, Any] = json.loads((folder / "figures.json").read_text())
+    return metrics
 
 
 @pytest.mark.parametrize(
@@ -92,9 +92,9 @@ def test_the_other_jobs_of_the_page_learn(tmp_path: Path, statistics: str) -> No
     named = re.sub(r"\b(item|film)\b", "article", statistics)
     job = NEWS.replace("statistics: auto\n", named)
     labels = "labels: [{column: click}, {column: purchase}]"
-    figures = trained(tmp_path, job.replace("label: {column: click}", labels))
-    assert figures["examples"] == PAGES * SHOWN
-    assert figures["quarantined"] == 0
+    metrics = trained(tmp_path, job.replace("label: {column: click}", labels))
+    assert metrics["examples"] == PAGES * SHOWN
+    assert metrics["quarantined"] == 0
 
 
 def test_the_direct_way_of_a_request_gives_the_same(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_the_direct_way_of_a_request_gives_the_same(tmp_path: Path) -> None:
             lambda: (process.replica.stats().version.newest_event_ts_us or 0) >= last_us,
             "the replica has the whole model",
         )
-        reader = DirectReader(predictor.spec, 1_000, None)
+        reader = FastPathReader(predictor.spec, 1_000, None)
         for shown in (3, 50):
             articles = list(range(shown))
             request = packed_request({"user": 7, "section": 1}, {"article": articles})
@@ -211,6 +211,6 @@ def test_validate_says_what_statistics_are_for(tmp_path: Path) -> None:
     job.write_text(NEWS.replace("statistics: auto\n", ""))
     assert "statistics  off; for slates, `statistics: auto` gives" in said("job", "validate", job)
     job.write_text(NEWS.replace("kind: deepfm", "kind: logistic"))
-    told = said("job", "validate", job)
-    assert "deepfm suits statistics better" in told
-    assert "counted per ID over 10m, 1h, 1d, 1w" in told
+    reported = said("job", "validate", job)
+    assert "deepfm suits statistics better" in reported
+    assert "counted per ID over 10m, 1h, 1d, 1w" in reported

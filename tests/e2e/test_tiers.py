@@ -16,10 +16,11 @@ from tests.e2e.tiers import WEEKLY, learn_base, newest_number, over_base, write_
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import bases, load_job, resolve
+from trilith.job import base_models, load_job
 from trilith.job.errors import JobFileError
 from trilith.job.followed_model import followed_model
 from trilith.job.plan import with_options
+from trilith.job.planner import resolve
 from trilith.model.loss import sigmoid
 from trilith.model.tiers import BASE, number_of
 from trilith.ps.store.serving_record import ModelSource
@@ -120,7 +121,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
             for model in ("live", "candidate"):
                 assert client.predict({"user_id": 1}, [{"item_id": 1}], model=model).model == model
         url = str(folder / "weekly")
-        assert [key for key in bases._HELD if key[0] == url] == [(url, newest_number(url))]
+        assert [key for key in base_models._HELD if key[0] == url] == [(url, newest_number(url))]
     with pytest.raises(SpecError, match="need its job file"):
         followed_model(replace(source, folder=str(folder / "elsewhere")), resolve)
 
@@ -150,7 +151,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
         ({"label": {"column": "click", "loss": "poisson"}}, "with the same loss"),
     ],
 )
-def test_a_base_that_is_missing_or_does_not_fit_is_refused(
+def test_a_base_that_is_missing_or_does_not_fit_is_rejected(
     folder: Path, changes: dict[str, Any], match: str
 ) -> None:
     with pytest.raises(JobFileError, match=match):
@@ -158,11 +159,11 @@ def test_a_base_that_is_missing_or_does_not_fit_is_refused(
 
 
 def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -> None:
-    found = bases.StoredBases(resolve(load_job(folder / WEEKLY)), SystemClock(), 1.0)
+    found = base_models.StoredBases(resolve(load_job(folder / WEEKLY)), SystemClock(), 1.0)
     [snapshot] = found.snapshots()
     empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})
-    assert not found._misfit(snapshot)
-    assert "was created before job" in found._misfit(replace(snapshot, manifest=empty))
+    assert not found._invalid_record(snapshot)
+    assert "was created before job" in found._invalid_record(replace(snapshot, manifest=empty))
 
 
 def test_features_of_the_job_keep_the_slots_of_its_base(folder: Path) -> None:

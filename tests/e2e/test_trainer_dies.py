@@ -12,7 +12,7 @@ from tests.e2e.processes import Process, start
 from tests.e2e.served_models import is_ready, plan_of, source_of, visited
 from tests.e2e.serving import serving
 from trilith.cluster.status_page.health import problems_of
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 __all__ = ["start"]
 
 
-def told(run: LocalRun) -> list[tuple[str, str]]:
+def reported(run: LocalRun) -> list[tuple[str, str]]:
     """What the page calls wrong with the job behind the model that answers."""
     found = problems_of(run.job.snapshot())
     return [(one.level, one.text) for one in found if "The live model" in one.text]
@@ -43,8 +43,8 @@ def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
     file.write_text(candidate.text, encoding="utf-8")
     trainer = start("serve", file, "--plain")
     trainer.wait_for("serving candidate on")
-    catalog = Catalog(open_location(str(tmp_path / "store-candidate")))
-    until(lambda: (newest := catalog.newest_whole()) and newest.holds_model, "a checkpoint")
+    catalog = CheckpointCatalog(open_location(str(tmp_path / "store-candidate")))
+    until(lambda: (newest := catalog.newest_intact()) and newest.holds_model, "a checkpoint")
     with (
         serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run,
         visited(run.addresses) as answers,
@@ -54,10 +54,10 @@ def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
         until(lambda: all(one.behind_s == 0.0 for one in run.target.models()))
         run.target.promote("candidate", max_behind_s=60.0)
         until(lambda: state_of(run.target.status().models[0]) == "alive")
-        assert told(run) == []  # its stream has ended, and it lives
+        assert reported(run) == []  # its stream has ended, and it lives
         trainer.end(signal.SIGKILL)
-        until(lambda: told(run))
-        [(level, text)] = told(run)
+        until(lambda: reported(run))
+        [(level, text)] = reported(run)
         assert level == "bad"
         assert f"the job candidate has died (process {trainer.pid} on " in text
         live, own = run.target.status().models

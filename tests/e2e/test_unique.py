@@ -14,12 +14,13 @@ from tests.e2e.jobs import job_text
 from tests.e2e.twice import FIRST_S, job, write_log
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.data_notes import repeats
-from trilith.job.data_notes.glance import Glance
+from trilith.job.data_notes.preview import DataPreview
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
 from trilith.job.plan import with_options
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -138,7 +139,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
     text = job_text(label={"column": "y"}, **changes)
     with pytest.raises(JobFileError) as caught:
         resolve(parse_job(text, file="bad.yaml"), source=NoSource())
@@ -166,7 +167,7 @@ def test_an_event_that_the_first_records_hold_twice_is_told_with_the_setting(
     source = {"format": "jsonl", "path": "log"}
     loaded = load_job(job(tmp_path, **{"source": source, **changes}))
     plan = resolve(loaded)
-    notes = list(repeats.check(Glance(loaded, plan.examples, (), plan.source)))
+    notes = list(repeats.check(DataPreview(loaded, plan.examples, (), plan.source)))
     assert len(notes) == bool(repeated)
     if repeated:
         assert notes[0].startswith(
@@ -183,4 +184,4 @@ def test_impressions_that_share_an_id_are_not_taken_for_one_event(tmp_path: Path
     text = "".join(json.dumps(row) + "\n" for row in rows)
     (tmp_path / "log" / "0.jsonl").write_text(text)
     loaded = load_job(job(tmp_path, source={"format": "jsonl", "path": "log"}))
-    assert not list(repeats.check(Glance(loaded, resolve(loaded).examples, ())))
+    assert not list(repeats.check(DataPreview(loaded, resolve(loaded).examples, ())))

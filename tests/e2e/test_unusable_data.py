@@ -9,7 +9,7 @@ from typer.testing import CliRunner, Result
 
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -44,14 +44,14 @@ def stars(tmp_path: Path) -> list[str]:
     return [f"{1_700_000_000 + i},u{i % 7},{1 + i % 5}" for i in range(500)]
 
 
-def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_mended(
+def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_fixed(
     tmp_path: Path, stars: list[str]
 ) -> None:
     result = run("train", job_on(tmp_path, stars), "--plain")
     assert result.exit_code == 5
     assert "400 of 500 records cannot be used" in result.output
     assert "label.positive_if" in result.output
-    newest = Catalog(open_location(str(tmp_path / "store"))).survey().newest
+    newest = CheckpointCatalog(open_location(str(tmp_path / "store"))).survey().newest
     assert newest is None or not any(newest.positions.values())
     rule = {"column": "stars", "positive_if": ">= 4"}
     result = run("train", job_on(tmp_path, stars, label=rule), "--plain")
@@ -77,7 +77,7 @@ def test_a_header_that_is_spelled_another_way_is_that_of_the_job(
     assert "1 examples" in result.output
 
 
-def test_decimal_commas_are_refused_with_the_setting_that_reads_them(tmp_path: Path) -> None:
+def test_decimal_commas_are_rejected_with_the_setting_that_reads_them(tmp_path: Path) -> None:
     lines = [f"{i},u{i % 7};{i % 2};1.{i:03},50".replace(",", ";", 1) for i in range(100)]
     price = [{"name": "price", "kind": "numeric"}]
     job = job_on(tmp_path, [], features=price, source={"format": "csv", "path": "x.csv"})

@@ -99,8 +99,8 @@ def test_examples_and_requests_have_the_vector_last_said_of_their_item(
     train(job, on_batch=lambda *of: seen.extend(of[1].dense.tolist()))
     assert seen == expected
     predictor = stored(job).predictor(SystemClock())
-    asked = query(predictor, {}, [{"item": item} for item in known])
-    assert predictor.batch_of(asked).dense.tolist() == [*known.values()]
+    requested = query(predictor, {}, [{"item": item} for item in known])
+    assert predictor.batch_of(requested).dense.tolist() == [*known.values()]
     explained = predictor.explain(query(predictor, {}, [{"item": "i1"}])).explanation
     assert [one.feature for one in explained.contributions] == ["user", "item", "look"]
 

@@ -12,12 +12,13 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.base.errors import NoCheckpointError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers import OPTIMIZERS
-from trilith.ps.optimizers.begun_state import begun_state
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.optimizers.initial_state import initial_state
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.opening import open_location
 
@@ -47,7 +48,7 @@ def begun(store: Path, other: Path, **changes: Any) -> list[str]:
     """Begin a new model with the other one's, and learn nothing; what was said."""
     said: list[str] = []
     plan = plan_of(store, init_from={"store": str(other)}, **changes)
-    with LocalRun(plan, clock=ManualClock(1), serve=False, say=said.append):
+    with LocalRun(plan, clock=ManualClock(1), serve=False, notify=said.append):
         pass
     return said
 
@@ -55,7 +56,7 @@ def begun(store: Path, other: Path, **changes: Any) -> list[str]:
 def held_in(store: Path) -> tuple[dict[str, TableDelta], Block]:
     """The rows of the newest checkpoint, and the header of its first shard."""
     location = open_location(str(store))
-    manifest = Catalog(location).newest_whole()
+    manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
     reader = CheckpointReader(location, manifest)
     rows, header = reader.rows(0, 1_024), reader.header(0)
@@ -76,7 +77,7 @@ def test_the_same_job_takes_everything_over_but_the_place_in_the_stream(
 ) -> None:
     said = begun(tmp_path / "new", learned)
     assert said == [
-        f"starting from checkpoint {Catalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
+        f"starting from checkpoint {CheckpointCatalog(open_location(str(learned))).newest_cursor().epoch} of {learned}"
     ]
     (before, old), (after, new) = held_in(learned), held_in(tmp_path / "new")
     assert before.keys() == after.keys()
@@ -141,11 +142,11 @@ def test_begun_state_is_that_of_a_new_row(kind: str) -> None:
     optimizer = OPTIMIZERS[kind]()
     store = DenseStore([DenseSpec("one", (5,), optimizer, init_scale=0.3)], seed=3)
     begun_with = store.export()["one"]
-    state = begun_state(optimizer, np.stack([begun_with.weights] * 2))
+    state = initial_state(optimizer, np.stack([begun_with.weights] * 2))
     np.testing.assert_allclose(state, [begun_with.state] * 2, rtol=1e-6)
 
 
-def test_what_cannot_be_begun_with_is_refused(learned: Path, tmp_path: Path) -> None:
+def test_what_cannot_be_begun_with_is_rejected(learned: Path, tmp_path: Path) -> None:
     with pytest.raises(JobFileError, match=r"init_from.*add store"):
         resolve(parse_job(job_text(init_from={"store": str(learned)})))
     with pytest.raises(JobFileError, match="is the job's own store"):

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def figures(folder: Path, name: str, rows: list[str], weight: dict[str, str] | None) -> Any:
+def metrics(folder: Path, name: str, rows: list[str], weight: dict[str, str] | None) -> Any:
     """What `trilith train` says of a job over these rows, all of which are predicted before any is learned."""
     lines = ["user,importance,click", *rows, ""]
     (folder / f"{name}.csv").write_text("\n".join(lines), encoding="utf-8")
@@ -41,8 +41,8 @@ def test_a_weight_counts_as_so_many_records(tmp_path: Path) -> None:
     once = [f"{user},{weight},{click}" for user, weight, click in rows]
     often = [f"{user},1,{click}" for user, weight, click in rows for _ in range(weight)]
     by_weight = {"column": "importance"}
-    weighted = figures(tmp_path, "weighted", [*once, "u1,,1", "u1,-2,1"], by_weight)
-    repeated = figures(tmp_path, "repeated", often, None)
+    weighted = metrics(tmp_path, "weighted", [*once, "u1,,1", "u1,-2,1"], by_weight)
+    repeated = metrics(tmp_path, "repeated", often, None)
     assert weighted["click_rate"] == pytest.approx(102 / 135)
     for name in ("click_rate", "log_loss", "normalized_entropy", "calibration"):
         assert weighted[name] == pytest.approx(repeated[name]), name

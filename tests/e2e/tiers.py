@@ -8,9 +8,10 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.plan import with_options
-from trilith.ps.store.catalog import Catalog
+from trilith.job.planner import resolve
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def learn_base(folder: Path, examples: int) -> int:
 
 def newest_number(url: str) -> int:
     """The number of the newest base in a store."""
-    return max(one.created_us for one in Catalog(open_location(url)).snapshots())
+    return max(one.created_us for one in CheckpointCatalog(open_location(url)).snapshots())
 
 
 def over_base(folder: Path, **changes: Any) -> Plan:

@@ -24,8 +24,8 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.config import ServingConfig
-from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
 from trilith.serving.multiprocess.early_fork import fork_early
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import ServingTable, TableStores
@@ -89,7 +89,7 @@ def main() -> None:
     replica = Replica("model", {_TABLE: stores}, clock, dense=make_model().dense_shapes())
     rng = np.random.default_rng()
     replica.apply(block(1, rng))
-    server = AnsweringProcesses(
+    server = MultiprocessServer(
         Predictor(_FEATURES, make_model, replica, clock),
         clock,
         ServingConfig(port=port, processes=processes),

@@ -20,14 +20,15 @@ from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import NOT
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.checkpoint_model import read_model
 from trilith.job.document import parse_document
+from trilith.job.planner import resolve
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 from trilith.tools.demo.job import JOB_TEXT
-from trilith.tools.demo.site import Site, Taste
+from trilith.tools.demo.site import ClickModel, Site
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,7 +129,7 @@ class ClosedLoop:
         self.job, self._serve, events, self._admin = write_job(folder, store, counts=counts)
         self._store = store if "://" in store else str(folder / store)
         self.process = self._begin()
-        self.taste = Taste()
+        self.taste = ClickModel()
         self._clock = SystemClock()
         self._events = events
         self._per_s = per_s

@@ -81,7 +81,7 @@ _MESSAGES: dict[str, dict[str, list[Message]]] = {
         }.items()
     },
 }  # fmt: skip
-_ASKED = messages.Asked(0, 1)
+_ASKED = messages.TargetShard(0, 1)
 _FIDS = {"linear": np.arange(5, dtype=np.uint64), "factors": np.arange(3, dtype=np.uint64)}
 _SHARD_CALLS = {
     connection.PULL: messages.pull_request(_ASKED, _FIDS, dense=True),

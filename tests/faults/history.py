@@ -17,7 +17,8 @@ from tests.faults.jobs import FIRST_TS_S, write_job, write_stream
 from tests.faults.trainee import outcome_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from trilith.model.batch import Batch

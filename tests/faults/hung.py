@@ -27,7 +27,7 @@ _KILLED = 0.15
 _IDLE_S = 10.0
 _GROW_S = 0.2
 # A client tries for longer than anything hangs.
-_PATIENCE_S = 400.0
+_TIMEOUT_S = 400.0
 
 
 def train(folder: Path, hangs: Hangs, model: str) -> None:
@@ -78,7 +78,7 @@ def join(folder: Path, hangs: Hangs, policy: str) -> None:
 
 def append(folder: Path, hangs: Hangs) -> None:
     """The events service: what was given to clients is there, once and in order."""
-    with Appending(folder, _PATIENCE_S, pause_s=0.1) as appending:
+    with Appending(folder, _TIMEOUT_S, pause_s=0.1) as appending:
         while hangs:
             appending.wait_acknowledged()
             if _endure(appending.process, hangs, longest_life_s=0.5, most=1):
@@ -86,26 +86,26 @@ def append(folder: Path, hangs: Hangs) -> None:
         appending.finish()
 
 
-def answer(hangs: Hangs) -> None:
+def respond(hangs: Hangs) -> None:
     """The processes of a replica: no prediction fails, as others answer and take the place of who hangs."""
     seen: set[int] = set()
     life = Life()
     callers = Callers(life.port, pause_s=0.1)
     try:
         while hangs:
-            answering, fork_server = life.wait_serving(PROCESSES)
-            seen |= {*answering, fork_server or 0}
+            serving, fork_server = life.wait_serving(PROCESSES)
+            seen |= {*serving, fork_server or 0}
             hangs.pause(1.0)
             kind = hangs.rng.choice(["answering", "applying", "fork server"], p=[0.6, 0.2, 0.2])
             if kind == "answering":
-                pid = int(hangs.rng.choice(answering))
+                pid = int(hangs.rng.choice(serving))
                 hangs.hang(pid, wake=False)
             elif kind == "applying":
                 hangs.hang(life.pid)
             elif fork_server is not None:
                 hangs.hang(fork_server)
-        answering, fork_server = life.wait_serving(PROCESSES)
-        seen |= {*answering, fork_server or 0}
+        serving, fork_server = life.wait_serving(PROCESSES)
+        seen |= {*serving, fork_server or 0}
     finally:
         callers.end()
         life.end()

@@ -38,7 +38,7 @@ def join(
     crash_at: tuple[Mark, int] | None = None,
     idle_s: float = NEVER_S,
 ) -> None:
-    """Join the streams in a folder; follow: for ever, else to their end. idle_s: see ingest.joiner.inputs.Inputs."""
+    """Join the streams in a folder; follow: for ever, else to their end. idle_s: see ingest.joiner.inputs.JoinInputs."""
     if crash_at is not None:
         die_before(*crash_at)
     events = Path(folder)

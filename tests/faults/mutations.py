@@ -9,7 +9,7 @@ import msgpack
 import numpy as np
 from google.protobuf.descriptor import FieldDescriptor
 
-from trilith.ps.net.wire import Kind, seal_message
+from trilith.ps.net.wire import MessageKind, seal_message
 
 if TYPE_CHECKING:
     import random
@@ -150,7 +150,7 @@ def head_changed(data: bytes, rng: random.Random) -> bytes:
     elif body and rng.random() < 0.4:
         body = bytes_changed(body, rng)
         body = body[: len(body) // 8 * 8]
-    return seal_message(Kind(kind), head, [np.frombuffer(body, dtype=np.uint8)])
+    return seal_message(MessageKind(kind), head, [np.frombuffer(body, dtype=np.uint8)])
 
 
 def _odd_field(rng: random.Random) -> Any:

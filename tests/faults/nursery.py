@@ -13,7 +13,8 @@ from tests.ingest.joiner.reference import records
 from tests.ingest.joiner.streams import streams
 from tests.unsynced import sync_nothing
 from trilith.ingest.events_service.server import EventsServer
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 __all__ = ["EventsServer"]
 

@@ -15,7 +15,7 @@ from tests.faults.jobs import write_job, write_stream
 from tests.faults.killing import train_and_crash, train_whole
 from tests.faults.marks import Mark, marks_in
 from tests.faults.trainee import equal_counts
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ TRAINING = [
         "ps/server/saving.py",
         "ps/store/lease.py",
         "ps/store/writer.py",
-        "ps/store/upkeep.py",
+        "ps/store/maintenance.py",
         "ps/store/retention.py",
     )
     if str(mark) != "checkpoints.3"
@@ -92,7 +92,7 @@ def test_a_crash_in_an_operation_leaves_it_done_or_not_done(
     assert train_and_crash(job, mark, 1, operation), "the run did not come to this step"
     record_property("crashes_between_steps", 1)
     outcome = train_whole(job)
-    catalog = Catalog(open_location(str(store)))
+    catalog = CheckpointCatalog(open_location(str(store)))
     skips = catalog.read(catalog.checkpoints()[-1].at).skips
     assert equal_counts(outcome["counts"], stream.counts(skips))
 
@@ -104,7 +104,7 @@ def test_an_operation_that_nobody_cuts_short_is_done(tmp_path: Path, operation: 
     stream = write_stream(tmp_path, seed=5, records=OPERATED, partitions=2)
     job = write_job(tmp_path, stream, model="counting", shards=2, store=store)
     outcome = train_whole(job, operation)
-    catalog = Catalog(open_location(str(store)))
+    catalog = CheckpointCatalog(open_location(str(store)))
     manifests = [catalog.read(point.at) for point in catalog.checkpoints()]
     skips = manifests[-1].skips
     assert equal_counts(outcome["counts"], stream.counts(skips))

@@ -15,10 +15,11 @@ from tests.faults.jobs import write_job, write_stream
 from tests.faults.killing import train_whole
 from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError, StoreError
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import read_block
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.names import base_name, block_name, cursor_of, manifest_name, snapshot_file
@@ -100,8 +101,8 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Whole:
     specs = resolve(load_job(job)).shards
     location = open_location(str(store))
     digests, cursors = {}, {}
-    for point in Catalog(location).checkpoints():
-        chains = Catalog(location).read(point.at).shards
+    for point in CheckpointCatalog(location).checkpoints():
+        chains = CheckpointCatalog(location).read(point.at).shards
         cursors[point.at] = tuple(chain.cursor for chain in chains)
         digests[point.at] = resumed(location, specs, point.at.epoch)[1]
     follows = {}
@@ -110,7 +111,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Whole:
         if name.startswith("blocks/") and at is not None:
             shard = int(name.split("/")[1].removeprefix("shard-"))
             follows[name] = read_block(location, shard, at).follows
-    pins = Catalog(location).survey().pins
+    pins = CheckpointCatalog(location).survey().pins
     by_file = {snapshot_file(name): at for name, at in pins.items()}
     return Whole(store, specs, files, digests, cursors, follows, by_file)
 
@@ -124,7 +125,7 @@ def resumed(
     """
     damaged_files: set[str] = set()
     while True:
-        restorer = Restorer(location, Catalog(location), print, MEMORY_BYTES)
+        restorer = Restorer(location, CheckpointCatalog(location), print, MEMORY_BYTES)
         manifest = restorer.choose(specs, ResumeSpec(epoch), damaged_files, generation=0).manifest
         assert manifest is not None
         try:
@@ -191,14 +192,14 @@ def test_a_store_with_damage_can_be_written_to_or_says_why_not(whole: Whole) -> 
     for name, data in choices(whole, 8, 40):
         path = whole.folder / name
         path.write_bytes(data)
-        refused = ""
+        rejected = ""
         try:
             acquire_lease(location, holder(), clock=SystemClock(), lease_s=60.0).release()
         except StoreError as error:
-            refused = str(error)
+            rejected = str(error)
         finally:
             path.write_bytes(whole.files[name])
-        assert not refused or name in refused
+        assert not rejected or name in rejected
 
 
 @pytest.mark.parametrize("kind", ["block", "base", "commit"])

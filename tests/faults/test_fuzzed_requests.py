@@ -22,9 +22,9 @@ from tests.processes import Forked, is_running
 from tests.ps.net.served import TOKEN
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
-from trilith.ps.faults import error_of
+from trilith.ps.grpc_errors import error_of
 from trilith.ps.net import connection
-from trilith.ps.net.wire import Kind, Message
+from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -84,17 +84,17 @@ class Caller:
             failed: Any = error
             code, details = failed.code(), failed.details()
         if request.port == "data" and answers:
-            details = refusal_in(answers[0])
+            details = rejection_in(answers[0])
         self.outcomes[f"{request.port} {code.name}{' refused' * bool(details)}"] += 1
         is_too_large = code is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in details
         assert code in FINE or is_too_large, f"{code.name}: {details}"
         assert code is grpc.StatusCode.OK or details
 
 
-def refusal_in(answer: bytes) -> str:
+def rejection_in(respond: bytes) -> str:
     """Why a shard refused; empty: it did not."""
     try:
-        message = Message(answer, Kind.REFUSAL)
+        message = Message(respond, MessageKind.REJECTION)
     except CorruptMessageError:
         return ""
     with message.reading(3) as head:

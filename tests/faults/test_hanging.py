@@ -34,7 +34,7 @@ def test_no_length_of_hang_changes_what_is_learned(
 ) -> None:
     seed = seed_of()
     print(f"seed {seed}")
-    runs: dict[str, Callable[[Hangs], None]] = {"answering processes": hung.answer}
+    runs: dict[str, Callable[[Hangs], None]] = {"answering processes": hung.respond}
 
     def add(name: str, run: Callable[..., None], *args: object) -> None:
         folder = tmp_path / name.replace(" ", "-")

@@ -19,7 +19,7 @@ from trilith.model.arrow import Lists
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.labels import LabelSpec
 from trilith.model.values import unified
 from trilith.ps.stream import Span
@@ -143,7 +143,7 @@ def test_no_value_raises_and_each_row_is_used_or_rejected(part: int) -> None:
         for spec in SPECS if part % 10 == 0 else rng.sample(SPECS, 1):
             times = offsets
             if not isinstance(spec.event_time, OffsetClock):
-                rows = Rows(batch, offsets)
+                rows = InputRows(batch, offsets)
                 times = spec.event_time.extract(rows)
                 assert all(found.reason for found in rows.rejections.values())
             made = spec.assemble(batch, times)

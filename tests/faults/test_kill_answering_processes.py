@@ -45,17 +45,17 @@ def test_no_kill_fails_a_prediction_or_tears_a_row(
         for kind in kinds.tolist():
             threading.Event().wait(rng.uniform(0.0, 0.3))
             # Another one may just be starting.
-            answering, fork_server = life.wait_serving(PROCESSES - 1, killed)
-            seen |= {*answering, fork_server or 0}
+            serving, fork_server = life.wait_serving(PROCESSES - 1, killed)
+            seen |= {*serving, fork_server or 0}
             if kind == "applying":
                 life.kill()
                 life = Life(life.port)
             else:
                 forks = kind == "fork server" and fork_server
-                killed = forks or int(rng.choice(answering))
+                killed = forks or int(rng.choice(serving))
                 os.kill(killed, signal.SIGKILL)
-        answering, fork_server = life.wait_serving(PROCESSES)
-        seen |= {*answering, fork_server or 0}
+        serving, fork_server = life.wait_serving(PROCESSES)
+        seen |= {*serving, fork_server or 0}
     finally:
         callers.end()
         life.end()
@@ -69,26 +69,26 @@ def test_no_kill_fails_a_prediction_or_tears_a_row(
 def test_nothing_outlives_a_replica_that_nobody_starts_again() -> None:
     """Nor does it take a fork for the fork server to have a successor."""
     life = Life(orphaned_s=0.2)
-    answering, first = life.wait_serving(PROCESSES)
-    assert len(answering) == PROCESSES
+    serving, first = life.wait_serving(PROCESSES)
+    assert len(serving) == PROCESSES
     assert first is not None
     os.kill(first, signal.SIGKILL)
     until(lambda: life.wait_serving(PROCESSES)[1] not in (None, first))
     again, fork_server = life.wait_serving(PROCESSES)
-    assert again == answering
+    assert again == serving
     assert fork_server is not None
     life.kill()
-    wait_until_gone([*answering, fork_server])
+    wait_until_gone([*serving, fork_server])
 
 
 def test_a_process_that_hangs_is_replaced_and_so_is_one_that_should_start_it() -> None:
     life = Life()
-    answering, fork_server = life.wait_serving(PROCESSES)
+    serving, fork_server = life.wait_serving(PROCESSES)
     assert fork_server is not None
-    for pid in (fork_server, answering[0]):
+    for pid in (fork_server, serving[0]):
         os.kill(pid, signal.SIGSTOP)
-    again, successor = life.wait_serving(PROCESSES, answering[0])
-    assert answering[0] not in again
+    again, successor = life.wait_serving(PROCESSES, serving[0])
+    assert serving[0] not in again
     assert successor != fork_server
     life.end()
-    wait_until_gone({*answering, *again, fork_server, successor or 0} - {0})
+    wait_until_gone({*serving, *again, fork_server, successor or 0} - {0})

@@ -23,7 +23,7 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.tools.demo.site import Taste
+    from trilith.tools.demo.site import ClickModel
 
 
 ALL = "TRILITH_FAULTS" in os.environ
@@ -71,7 +71,7 @@ def test_the_number_of_workers_may_change_at_each_kill(tmp_path: Path) -> None:
     assert loop.counted() == (len(examples), sum(one["click"] for one in examples))
 
 
-def gap_to_the_oracle(examples: list[dict[str, Any]], taste: Taste) -> float:
+def gap_to_the_oracle(examples: list[dict[str, Any]], taste: ClickModel) -> float:
     """By how much the AUC of what was served in the last quarter is below what is possible."""
     last = sorted(examples, key=lambda one: int(one["event_ts_us"]))[-len(examples) // 4 :]
     columns = {

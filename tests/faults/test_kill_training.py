@@ -16,7 +16,8 @@ from tests.faults.trainee import equal_counts
 from tests.more import more
 from tests.seeds import seed_of
 from tests.worker.replay import Example, Replay
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Callable

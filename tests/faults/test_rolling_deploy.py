@@ -24,7 +24,8 @@ from tests.e2e.test_http_loop import records_of
 from tests.ports import free_port
 from tests.web import DEADLINE_S, Web
 from trilith import Client
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.requests import named_request
 
@@ -41,11 +42,11 @@ CONTEXT, SHOWN = {"user_id": 7}, [{"item_id": 1}]
 class Callers:
     """Our client; gRPC alone, and HTTP, with one retry each. Each asks, and then says that the item was clicked.
 
-    answered: ids of requests. learned_s: when answers first told of a newer event.
+    responded: ids of requests. learned_s: when answers first told of a newer event.
     """
 
     def __init__(self, ports: dict[str, str]) -> None:
-        self.answered: list[str] = []
+        self.responded: list[str] = []
         self.failures: list[str] = []
         self.retries = Counter[str]()
         self.learned_s: list[float] = []
@@ -79,19 +80,19 @@ class Callers:
                     if (newest_us := visit(request_id)) > self._newest_us:
                         self._newest_us = newest_us
                         self.learned_s.append(time.monotonic())
-                    self.answered.append(request_id)
+                    self.responded.append(request_id)
         except Exception as error:  # noqa: BLE001  # the test asserts that there is none
             self.failures.append(f"{way.__name__}: {error!r}")
 
     def _by_client(self, stack: ExitStack):
         # As patient as a busy machine needs; with TRILITH_FAULTS=1 as by default.
-        patience = {} if ALL else {"timeout_s": DEADLINE_S}
-        client = stack.enter_context(Client(self._ports["grpc"], self._ports["events"], **patience))
+        timeout = {} if ALL else {"timeout_s": DEADLINE_S}
+        client = stack.enter_context(Client(self._ports["grpc"], self._ports["events"], **timeout))
 
         def visit(request_id: str) -> int:
-            answer = client.predict(CONTEXT, SHOWN, request_id=request_id)
-            client.feedback(answer, 1)
-            return answer.version.newest_event_ts_us
+            respond = client.predict(CONTEXT, SHOWN, request_id=request_id)
+            client.feedback(respond, 1)
+            return respond.version.newest_event_ts_us
 
         return visit
 
@@ -104,12 +105,12 @@ class Callers:
             request = named_request(CONTEXT, SHOWN)
             request.request_id = request_id
             try:
-                answer = predict(request, timeout=DEADLINE_S)
+                respond = predict(request, timeout=DEADLINE_S)
             except grpc.RpcError:
                 self.retries["grpc"] += 1
-                answer = predict(request, timeout=DEADLINE_S)
+                respond = predict(request, timeout=DEADLINE_S)
             post("/v1/feedback", {"request_id": request_id, "item": 1})
-            return answer.newest_event_ts_us
+            return respond.newest_event_ts_us
 
         return visit
 
@@ -117,10 +118,10 @@ class Callers:
         post = self._poster(stack)
 
         def visit(request_id: str) -> int:
-            asked = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
-            answer = post("/v1/predict", asked)
+            requested = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
+            respond = post("/v1/predict", requested)
             post("/v1/feedback", {"request_id": request_id, "item": 1})
-            return answer["newest_event_ts_us"]
+            return respond["newest_event_ts_us"]
 
         return visit
 
@@ -130,13 +131,13 @@ class Callers:
 
         def post(path: str, body: dict) -> dict:
             try:
-                answer = web.send(connection, path, body)
+                respond = web.send(connection, path, body)
             except (OSError, http.client.HTTPException):
                 self.retries["http"] += 1
                 connection.close()
-                answer = web.send(connection, path, body)
-            assert answer.status == 200, answer
-            return answer.body
+                respond = web.send(connection, path, body)
+            assert respond.status == 200, respond
+            return respond.body
 
         return post
 
@@ -165,7 +166,7 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, start, record_pr
 
     with Callers(ports) as callers:
         wait_learning()
-        began_s, before = time.monotonic(), len(callers.answered)
+        began_s, before = time.monotonic(), len(callers.responded)
         for _ in range(DEPLOYS):
             new = start("serve", job, "--wait", "--plain")
             new.wait_for("serving counts on .*, from its checkpoints")
@@ -174,9 +175,9 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, start, record_pr
             new.wait_for(r"serving counts on \S+; Ctrl-C")
             wait_learning()
             old = new
-        per_s = (len(callers.answered) - before) / (time.monotonic() - began_s)
+        per_s = (len(callers.responded) - before) / (time.monotonic() - began_s)
     assert callers.failures == []
-    once, events = Counter(callers.answered), tmp_path / "events"
+    once, events = Counter(callers.responded), tmp_path / "events"
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(once), "all is learned")
     assert old.end(signal.SIGTERM)[0] == 0
     for stream in ("impressions", "actions", "examples"):

@@ -83,9 +83,9 @@ def test_a_troubled_store_stops_neither_learning_nor_serving(
 
 def _wait_going_on(loop: ClosedLoop) -> None:
     """Until it has learned and answered more than was on its way."""
-    learned, answered = loop.examples(), len(loop.site.answers)
+    learned, responded = loop.examples(), len(loop.site.answers)
     until(lambda: loop.examples() > learned + 50, "learning goes on")
-    until(lambda: len(loop.site.answers) > answered + 5, "serving goes on")
+    until(lambda: len(loop.site.answers) > responded + 5, "serving goes on")
 
 
 def _wait_saved(loop: ClosedLoop) -> None:

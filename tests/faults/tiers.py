@@ -10,7 +10,8 @@ from pathlib import Path
 
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 # Between two batches, so that checkpoints lie among them.
 _PAUSE_S = 0.004

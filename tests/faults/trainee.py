@@ -19,10 +19,11 @@ from trilith.cli.exit_codes import Exit
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.features.statistics import Statistics
-from trilith.ps.store.upkeep import UpkeepPolicy
+from trilith.ps.store.maintenance import MaintenancePolicy
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:
@@ -57,8 +58,8 @@ def train(
     if crash_at is not None:
         die_before(*crash_at)
     plan = resolve(load_job(Path(job_file)))
-    prune_often = partial(UpkeepPolicy, prune_checkpoints=PRUNE_EVERY)
-    checkpoint_store.UpkeepPolicy = prune_often  # type: ignore[assignment,misc]
+    prune_often = partial(MaintenancePolicy, prune_checkpoints=PRUNE_EVERY)
+    checkpoint_store.MaintenancePolicy = prune_often  # type: ignore[assignment,misc]
     learning, operated = threading.Event(), threading.Event()
     heeded: list[DesiredWorkerState | None] = []
     batches = itertools.count()

@@ -24,9 +24,9 @@ from tests.web import DEADLINE_S, Web
 from trilith import Client
 from trilith.base.jit.decorators import CALLS
 from trilith.base.jit.signatures import all_kernels, signatures_of
-from trilith.job.ahead.job_alone import plan_alone
+from trilith.job.ahead.standalone_plan import standalone_plan_of
 from trilith.job.errors import JobFileError
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -83,8 +83,8 @@ def served(job: Path, said: Path, **environment: str):
 
 def show_and_click(web: Web, client: Client) -> list[str]:
     """What is recommended: nothing before it was shown, joined, learned and synced."""
-    answer = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
-    click = {"request_id": answer["request_id"], "item": "i1", "action": "click"}
+    respond = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
+    click = {"request_id": respond["request_id"], "item": "i1", "action": "click"}
     assert web.ask("/v1/feedback", click).status == 200
     assert len(client.predict({"user": 2}, ITEMS).probabilities) == len(ITEMS)
     return web.ask("/v1/recommend", {"context": {"user": "u3"}, "k": 2}).body.get("items")
@@ -116,7 +116,7 @@ def test_a_job_with_its_folder_compiles_nothing(tmp_path: Path, kind: str, is_im
         with served(job, said, **environment) as (web, client):
             until(lambda: show_and_click(web, client), "items are recommended")
         assert "TRILITH_KERNELS" not in said.read_text()
-    assert Catalog(open_location(str(tmp_path / "store"))).newest_whole().holds_model
+    assert CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact().holds_model
     # Whatever numba compiled would be there.
     assert not cache.exists()
     assert sorted(folder.iterdir()) == files
@@ -148,18 +148,18 @@ def test_a_plan_needs_no_data_store_broker_or_secret(tmp_path: Path) -> None:
             "tls": {"cert": "no.crt", "key": "no.key"},
         },
     )
-    assert plan_alone(job).shards[0].tables[0].width > 1
+    assert standalone_plan_of(job).shards[0].tables[0].width > 1
     assert list(tmp_path.iterdir()) == [job]
 
 
 def test_a_job_over_a_base_gets_all_kernels(tmp_path: Path) -> None:
-    assert plan_alone(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
+    assert standalone_plan_of(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
 
 
 def test_a_variable_that_says_what_is_learned_is_asked_for(tmp_path: Path) -> None:
     features = [{"name": "user", "kind": "${NO_KIND}"}]
     with pytest.raises(JobFileError, match="environment variable is not set; set the variable"):
-        plan_alone(write_job(tmp_path, features=features))
+        standalone_plan_of(write_job(tmp_path, features=features))
 
 
 @pytest.mark.system

@@ -13,9 +13,10 @@ from typer.testing import CliRunner
 
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.data_notes import ids
-from trilith.job.data_notes.glance import Glance, first_records
+from trilith.job.data_notes.preview import DataPreview, first_records
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,10 +53,10 @@ def records(n: int, time: str = "%Y-%m-%d %H:%M") -> list[str]:
 def test_a_log_with_its_newest_record_first_is_told_with_the_setting_that_sorts_it(
     tmp_path: Path,
 ) -> None:
-    note = "has its newest record first: set source.order_by: ts"
-    assert all(note in output for output in outputs(tmp_path, records(200)[::-1]))
-    assert not any(note in output for output in outputs(tmp_path, records(200)))
-    assert not any(note in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
+    record = "has its newest record first: set source.order_by: ts"
+    assert all(record in output for output in outputs(tmp_path, records(200)[::-1]))
+    assert not any(record in output for output in outputs(tmp_path, records(200)))
+    assert not any(record in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
 
 
 def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
@@ -66,11 +67,11 @@ def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
     digests = []
     for lines in (quoted, sorted(quoted)):
         outputs(tmp_path, lines, order_by="ts")
-        figures = tmp_path / "figures.json"
+        metrics = tmp_path / "figures.json"
         command = ["train", str(tmp_path / "job.yaml"), "--quiet", "--digest", "--no-report"]
-        result = CliRunner().invoke(app, [*command, "--json", str(figures)])
+        result = CliRunner().invoke(app, [*command, "--json", str(metrics)])
         assert result.exit_code == 0, result.output
-        digests.append(json.loads(figures.read_text())["digest"])
+        digests.append(json.loads(metrics.read_text())["digest"])
     assert digests[0] == digests[1]
 
 
@@ -98,7 +99,7 @@ def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
     job = load_job(write_job(folder, **settings | changes))
     plan = resolve(job)
     return "\n".join(
-        ids.check(Glance(job, plan.examples, [*first_records(plan.source)], plan.source))
+        ids.check(DataPreview(job, plan.examples, [*first_records(plan.source)], plan.source))
     )
 
 
@@ -192,8 +193,8 @@ def test_a_job_learns_from_the_files_of_a_delta_table_that_count(tmp_path: Path)
         features=[{"name": "user", "kind": "categorical"}],
         admin="off",
     )
-    figures = tmp_path / "figures.json"
-    for command in (["job", "validate", job], ["train", job, "--no-report", "--json", figures]):
+    metrics = tmp_path / "figures.json"
+    for command in (["job", "validate", job], ["train", job, "--no-report", "--json", metrics]):
         result = CliRunner().invoke(app, [str(part) for part in command])
         assert result.exit_code == 0, result.output
-    assert json.loads(figures.read_text())["examples"] == len(rows)
+    assert json.loads(metrics.read_text())["examples"] == len(rows)

@@ -11,9 +11,10 @@ from tests.ingest.log.logs import read
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import EventsStartError
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_events import open_events
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,7 +52,7 @@ def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
         ({"sync_every": 0}, r"events\.sync_every: found 0"),
     ],
 )
-def test_what_cannot_work_is_refused_at_its_key(
+def test_what_cannot_work_is_rejected_at_its_key(
     tmp_path: Path, section: dict[str, object], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):

@@ -13,8 +13,9 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import IncompatibleModelError, SpecError
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.plan import with_options
+from trilith.job.planner import resolve
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 
@@ -58,8 +59,8 @@ def run_on(plan: Plan, reset: tuple[str, ...] = ()) -> list[str]:
         plan,
         clock=ManualClock(1),
         serve=False,
-        say=said.append,
-        go_on_from=ResumeSpec(reset=reset),
+        notify=said.append,
+        resume_from=ResumeSpec(reset=reset),
     ) as run:
         run.run(threading.Event())
     return said
@@ -91,22 +92,22 @@ def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
         ("both", {"of": ["user", "item"]}, "of is user, item in the job, user, price in"),
     ],
 )
-def test_another_meaning_is_refused_by_name_unless_it_begins_afresh(
-    store: Path, name: str, changes: dict[str, Any], told: str
+def test_another_meaning_is_rejected_by_name_unless_it_begins_afresh(
+    store: Path, name: str, changes: dict[str, Any], reported: str
 ) -> None:
     plan = plan_of(store, with_changes(name, **changes))
-    with pytest.raises(IncompatibleModelError) as refused:
+    with pytest.raises(IncompatibleModelError) as rejected:
         check_plan(plan, ResumeSpec())
-    assert f"feature {name}: " in refused.value.differences[0]
-    assert told in refused.value.differences[0]
+    assert f"feature {name}: " in rejected.value.differences[0]
+    assert reported in rejected.value.differences[0]
     # A cross changes with its members; nothing else does.
-    others = refused.value.differences[1:]
+    others = rejected.value.differences[1:]
     is_member = name in BOTH["of"]
     assert [line.partition(" is a cross of")[0] for line in others] == ["feature both:"] * is_member
     assert check_plan(plan, ResumeSpec(reset=(name, "both"))).plan is not plan
 
 
-def test_a_feature_of_another_table_is_refused(store: Path) -> None:
+def test_a_feature_of_another_table_is_rejected(store: Path) -> None:
     plan = plan_of(store, with_changes("item", table="items"), tables={"items": {}})
     with pytest.raises(IncompatibleModelError, match="feature item: table is items in the job"):
         check_plan(plan, ResumeSpec())
@@ -153,7 +154,7 @@ def test_order_names_and_slots_follow_the_store(store: Path) -> None:
     assert {slot: kept[slot] for slot in (2, 4, 7)} == {2: None, 4: None, 7: 3_600}
 
 
-def test_a_slot_with_rows_of_another_meaning_is_refused(store: Path) -> None:
+def test_a_slot_with_rows_of_another_meaning_is_rejected(store: Path) -> None:
     other = {"name": "segment", "kind": "categorical", "column": "user_segment", "slot": 1}
     plan = plan_of(store, [ITEM, other])
     with pytest.raises(
@@ -173,10 +174,10 @@ def test_a_slot_with_rows_of_another_meaning_is_refused(store: Path) -> None:
         ({**DEEP, "hidden": [9]}, "dense variable mlp.0.weight: shape is [26, 9] in the job"),
     ],
 )
-def test_another_model_is_refused(store: Path, model: dict[str, Any], told: str) -> None:
-    with pytest.raises(IncompatibleModelError) as refused:
+def test_another_model_is_rejected(store: Path, model: dict[str, Any], reported: str) -> None:
+    with pytest.raises(IncompatibleModelError) as rejected:
         check_plan(plan_of(store, FEATURES, model=model), ResumeSpec())
-    assert any(line.startswith(told) for line in refused.value.differences)
+    assert any(line.startswith(reported) for line in rejected.value.differences)
 
 
 def test_crosses_that_feed_the_deep_layers_are_no_raw_inputs(tmp_path: Path) -> None:
@@ -200,7 +201,7 @@ def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> N
 
 
 def test_replicas_answer_by_the_features_of_the_store(tmp_path: Path) -> None:
-    asked: dict[str, FeatureValue] = {
+    requested: dict[str, FeatureValue] = {
         "user_id": 3,
         "item_id": 5,
         "item_price": 20.0,
@@ -213,7 +214,7 @@ def test_replicas_answer_by_the_features_of_the_store(tmp_path: Path) -> None:
         with LocalRun(plan_of(tmp_path, features), clock=ManualClock(1), serve=True) as run:
             run.start_servers()
             with PredictClient(run.addresses, timeout_s=60.0) as client:
-                answers.append(client.predict({}, [asked]).probabilities.tolist())
+                answers.append(client.predict({}, [requested]).probabilities.tolist())
     assert answers[0] == answers[1]
 
 

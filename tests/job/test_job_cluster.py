@@ -11,12 +11,13 @@ from typer.testing import CliRunner
 
 from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
-from trilith.job import job_schema, parse_job, resolve
+from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import cluster_facts
 from trilith.job.open_source import NoSource
-from trilith.job.operator_sections import ClusterSection, NeedsSection, RolesSection
-from trilith.job.resolve_runtime import Spread
+from trilith.job.operator_sections import ClusterSection, ResourcesSection, RolesSection
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
@@ -25,13 +26,13 @@ STORE = {"url": "/shared/store"}
 JOIN = {"labels": {"click": {"window": "1m"}}}
 
 
-def plan_of(spread: Spread | None = None, **changes: Any) -> Plan:
+def plan_of(spread: ProcessCounts | None = None, **changes: Any) -> Plan:
     return resolve(
         parse_job(job_text(**changes), folder=Path("/jobs")), source=NoSource(), spread=spread
     )
 
 
-def problem_of(spread: Spread | None = None, **changes: Any) -> str:
+def problem_of(spread: ProcessCounts | None = None, **changes: Any) -> str:
     with pytest.raises(JobFileError) as caught:
         plan_of(spread, **changes)
     assert len(caught.value.problems) == 1
@@ -39,7 +40,7 @@ def problem_of(spread: Spread | None = None, **changes: Any) -> str:
 
 
 def test_without_a_cluster_section_train_decides() -> None:
-    plan = plan_of(Spread(), store=STORE, train={"shards": 3, "standbys": 1})
+    plan = plan_of(ProcessCounts(), store=STORE, train={"shards": 3, "standbys": 1})
     assert plan.cluster == ClusterSection(shards=3, standbys=1)
     assert len(plan.shards) == 3
 
@@ -57,7 +58,7 @@ def test_a_cluster_section_in_full() -> None:
         "replicas_apart": "required",
         "start_timeout": "2m",
     }
-    plan = plan_of(Spread(), store=STORE, train={"shards": 5}, cluster=section)
+    plan = plan_of(ProcessCounts(), store=STORE, train={"shards": 5}, cluster=section)
     assert plan.cluster == ClusterSection(
         shards=2,
         standbys=1,
@@ -65,7 +66,7 @@ def test_a_cluster_section_in_full() -> None:
         replicas=3,
         staleness=0,
         resources=RolesSection(
-            NeedsSection(2.0, 1 << 30, {"ssd": 0.5}), NeedsSection(num_cpus=0.5)
+            ResourcesSection(2.0, 1 << 30, {"ssd": 0.5}), ResourcesSection(num_cpus=0.5)
         ),
         standby_apart="required",
         replicas_apart="required",
@@ -81,7 +82,7 @@ def test_a_cluster_section_in_full() -> None:
 
 def test_a_spread_replaces_the_numbers_of_the_section() -> None:
     section = {"shards": 2, "standbys": 1, "workers": 4, "replicas": 3}
-    plan = plan_of(Spread(3, 0, 1, 0), store=STORE, cluster=section)
+    plan = plan_of(ProcessCounts(3, 0, 1, 0), store=STORE, cluster=section)
     cluster = plan.cluster
     assert (cluster.shards, cluster.standbys, cluster.workers, cluster.replicas) == (3, 0, 1, 0)
     assert len(plan.shards) == 3
@@ -128,15 +129,17 @@ def test_in_one_process_the_section_changes_nothing() -> None:
         ),
     ],
 )
-def test_a_job_that_cannot_run_on_a_cluster_is_refused(changes: dict[str, Any], said: str) -> None:
-    problem = problem_of(Spread(), **{"store": STORE, **changes})
+def test_a_job_that_cannot_run_on_a_cluster_is_rejected(changes: dict[str, Any], said: str) -> None:
+    problem = problem_of(ProcessCounts(), **{"store": STORE, **changes})
     assert re.search(said, problem), problem
 
 
 @pytest.mark.parametrize(
-    ("spread", "replicas"), [(None, 6), (Spread(), 6), (Spread(replicas=1), 3)]
+    ("spread", "replicas"), [(None, 6), (ProcessCounts(), 6), (ProcessCounts(replicas=1), 3)]
 )
-def test_there_are_so_many_replicas_of_each_part(spread: Spread | None, replicas: int) -> None:
+def test_there_are_so_many_replicas_of_each_part(
+    spread: ProcessCounts | None, replicas: int
+) -> None:
     section = None if spread is None else {"replicas": 2}
     plan = plan_of(spread, store=STORE, serve={"parts": 3, "replicas": 2}, cluster=section)
     assert (plan.serve.parts, plan.serve.replicas, len(plan.serve.servers)) == (

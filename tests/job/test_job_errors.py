@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.e2e.jobs import job_text
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -216,7 +217,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
 
 
 @pytest.mark.parametrize(("changes", "said"), WRONG_KEYS + IMPOSSIBLE)
-def test_a_bad_job_is_refused_in_one_line(changes: dict[str, Any], said: list[str]) -> None:
+def test_a_bad_job_is_rejected_in_one_line(changes: dict[str, Any], said: list[str]) -> None:
     lines = problems_of(job_text(**changes))
     assert len(lines) == 1
     assert lines[0].startswith("bad.yaml")
@@ -258,7 +259,7 @@ model:
         ('features:\n  - {name: "C{1..3}", column: "c{1..2}"}\n', "a range that differs"),
     ],
 )
-def test_a_text_that_is_not_a_job_file_is_refused(text: str, said: str) -> None:
+def test_a_text_that_is_not_a_job_file_is_rejected(text: str, said: str) -> None:
     with pytest.raises(JobFileError) as caught:
         parse_job(text, file="bad.yaml", environment={})
     assert said in str(caught.value)
@@ -270,7 +271,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         load_job(tmp_path / "none.yaml")
 
 
-def test_a_binary_file_is_refused(tmp_path: Path) -> None:
+def test_a_binary_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "job.yaml"
     file.write_bytes(b"job: \xff\xfe")
     with pytest.raises(JobFileError, match="is not UTF-8"):

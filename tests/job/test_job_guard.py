@@ -8,9 +8,10 @@ import pytest
 
 from tests.cluster.recipes import run
 from tests.e2e.jobs import job_text, write_job
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,7 +52,7 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
         (UNTIMED | {"guard": {"window": "1m"}}, "these events have no time: set event_time"),
     ],
 )
-def test_what_cannot_work_is_refused(changes: dict[str, Any], message: str) -> None:
+def test_what_cannot_work_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as error:
         resolve(parse_job(job_text(**changes)), source=NoSource())
     assert "secret" not in str(error.value)

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.e2e.jobs import job_text
-from trilith.job import job_schema, load_job, parse_job, resolve
+from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import store_facts
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 _SECRET = "hunter2hunter2"  # noqa: S105
 
 
-def refusal(text: str, **environment: str) -> str:
+def rejection(text: str, **environment: str) -> str:
     with pytest.raises(JobFileError) as caught:
         resolve(parse_job(text, file="bad.yaml", environment=environment), source=NoSource())
     return str(caught.value)
@@ -54,16 +55,16 @@ def _long_texts() -> str:
     ],
     ids=["values", "texts", "brackets", "indentation", "digits", "decimals", "range", "features"],
 )
-def test_a_file_that_would_take_all_memory_is_refused(text: str, said: str) -> None:
-    assert said in refusal(text)
+def test_a_file_that_would_take_all_memory_is_rejected(text: str, said: str) -> None:
+    assert said in rejection(text)
 
 
 @pytest.mark.parametrize("text", ['job: "\\ud83d"', "job: ${NAME}", 'job: x\n"\\ud83d": 1'])
-def test_half_of_a_surrogate_pair_is_refused_where_it_stands(text: str) -> None:
-    assert "contains an unpaired surrogate" in refusal(text, NAME="bytes \udcff")
+def test_half_of_a_surrogate_pair_is_rejected_where_it_stands(text: str) -> None:
+    assert "contains an unpaired surrogate" in rejection(text, NAME="bytes \udcff")
 
 
-def test_an_endless_file_is_refused(tmp_path: Path) -> None:
+def test_an_endless_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").symlink_to("/dev/zero")
     with pytest.raises(JobFileError, match="has more than 2 MiB"):
         load_job(tmp_path / "job.yaml")
@@ -109,8 +110,8 @@ def test_every_number_of_a_job_file_has_an_upper_bound() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_a_number_beyond_all_machines_is_refused(changes: dict[str, Any], said: str) -> None:
-    message = refusal(job_text(**changes))
+def test_a_number_beyond_all_machines_is_rejected(changes: dict[str, Any], said: str) -> None:
+    message = rejection(job_text(**changes))
     assert message.startswith("bad.yaml:1: ")
     assert said in message
 
@@ -142,7 +143,7 @@ def test_a_number_beyond_all_machines_is_refused(changes: dict[str, Any], said: 
 )
 def test_no_mistake_about_a_token_shows_it(admin: str) -> None:
     text = "\n".join(f"{key}: {json.dumps(value)}" for key, value in json.loads(job_text()).items())
-    message = refusal(f"{text}\nadmin: {admin}\n", TOKEN=_SECRET)
+    message = rejection(f"{text}\nadmin: {admin}\n", TOKEN=_SECRET)
     assert "bad.yaml:7: " in message
     assert "hunter2" not in message
 
@@ -160,7 +161,7 @@ def test_no_mistake_about_a_token_shows_it(admin: str) -> None:
     ids=str,
 )
 def test_no_mistake_about_a_store_shows_its_password(store: object) -> None:
-    message = refusal(job_text(store=store), TOKEN=_SECRET)
+    message = rejection(job_text(store=store), TOKEN=_SECRET)
     assert "bad.yaml:1: store" in message
     assert "hunter2" not in message
 

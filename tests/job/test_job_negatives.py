@@ -11,9 +11,10 @@ from typer.testing import CliRunner
 
 from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -91,6 +92,6 @@ def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) ->
         ),
     ],
 )
-def test_what_cannot_work_is_refused(changes: dict[str, Any], message: str) -> None:
+def test_what_cannot_work_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
         resolve(parse_job(job_text(**changes)), source=NoSource())

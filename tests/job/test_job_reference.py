@@ -91,12 +91,12 @@ def test_every_setting_of_an_optimizer_has_an_example_that_it_takes() -> None:
         ("serve", "serve"),
     ],
 )
-def test_a_key_is_found_as_a_person_names_it(asked: str, told: str) -> None:
-    found = CliRunner().invoke(app, ["job", "reference", asked])
-    assert (found.exit_code, found.stdout.splitlines()[0]) == (0, told)
+def test_a_key_is_found_as_a_person_names_it(requested: str, reported: str) -> None:
+    found = CliRunner().invoke(app, ["job", "reference", requested])
+    assert (found.exit_code, found.stdout.splitlines()[0]) == (0, reported)
 
 
-def test_an_unknown_key_is_refused_with_the_nearest() -> None:
+def test_an_unknown_key_is_rejected_with_the_nearest() -> None:
     found = CliRunner().invoke(app, ["job", "reference", "train.batch_sise"])
     assert found.exit_code == 2
     assert "batch_size?" in found.stderr

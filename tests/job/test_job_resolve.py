@@ -13,11 +13,12 @@ from tests.model.ratio import Ratio
 from trilith.base.errors import SpecError
 from trilith.base.section import duration_of
 from trilith.base.units import format_duration
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.document import parse_document
 from trilith.job.errors import JobFileError
 from trilith.job.features import section_of
 from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import (
     KINDS,
@@ -63,7 +64,7 @@ def test_durations(text: object, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "h", "5 hours", "-1s", -1, True, None, "1h 30"])
-def test_a_wrong_duration_is_refused(text: object) -> None:
+def test_a_wrong_duration_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="duration"):
         duration_of(text)
 
@@ -284,7 +285,7 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
     assert plan.train.quarantine == tmp_path / "bad.jsonl"
 
 
-def test_a_store_that_no_path_can_name_is_refused_in_a_line() -> None:
+def test_a_store_that_no_path_can_name_is_rejected_in_a_line() -> None:
     """As of a folder whose name is in Latin-1."""
     with pytest.raises(SpecError, match="not valid UTF-8; rename the file or folder"):
         resolve(parse_job(job_text()), source=NoSource(), store="/models/caf\udce9")

@@ -16,12 +16,13 @@ from trilith.base.rpc.tokens import TokenSource
 from trilith.base.section import size_of
 from trilith.base.units import format_size
 from trilith.cli.app import app
-from trilith.job import job_schema, load_job, parse_job, resolve
+from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import admin_facts, store_facts
 from trilith.job.open_source import NoSource
 from trilith.job.operator_sections import AdminSection
 from trilith.job.plan import spread
+from trilith.job.planner import resolve
 from trilith.ps.buckets import even_shard_map
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 
@@ -58,7 +59,7 @@ def test_sizes(text: object, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "GiB", "5 gigabytes", "-1B", -1, 1.5, True, None])
-def test_a_wrong_size_is_refused(text: object) -> None:
+def test_a_wrong_size_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="size"):
         size_of(text)
 
@@ -116,7 +117,7 @@ def test_a_given_store_replaces_that_of_the_job() -> None:
         assert (store.url, store.interval_s(0.25)) == (str(Path.cwd() / "elsewhere"), every_s)
 
 
-def test_an_empty_store_url_is_refused() -> None:
+def test_an_empty_store_url_is_rejected() -> None:
     with pytest.raises(JobFileError, match=r"store\.url: is empty"):
         resolve(parse_job(job_text()), source=NoSource(), store="")
 
@@ -141,7 +142,7 @@ def test_an_empty_store_url_is_refused() -> None:
         ({"train": {"standbys": 2}}, ["train.standbys: found 2", "less than or equal to 1"]),
     ],
 )
-def test_a_wrong_store_section_is_refused(changes: dict[str, Any], said: list[str]) -> None:
+def test_a_wrong_store_section_is_rejected(changes: dict[str, Any], said: list[str]) -> None:
     problem = problem_of(**changes)
     for part in said:
         assert part in problem
@@ -204,7 +205,7 @@ def test_loopback_needs_no_token_and_no_tls(host: str) -> None:
         ("on", "it should"),
     ],
 )
-def test_a_wrong_admin_section_is_refused(admin: Any, said: str) -> None:
+def test_a_wrong_admin_section_is_rejected(admin: Any, said: str) -> None:
     assert said in problem_of(admin=admin)
 
 
@@ -264,7 +265,7 @@ def test_a_plan_makes_any_number_of_shards(shards: int) -> None:
     assert even_shard_map(shards).max() + 1 == len(by_hand)
 
 
-def test_a_wrong_number_of_shards_is_refused() -> None:
+def test_a_wrong_number_of_shards_is_rejected() -> None:
     plan = plan_of()
     with pytest.raises(JobFileError, match=r"train\.shards: .*1 to 1,024"):
         plan.shard_specs(0)

@@ -10,8 +10,9 @@ import pytest
 from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.serving import serving
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
     assert found.inputs == whole.inputs
 
 
-def test_what_is_no_outcome_is_refused_with_those_there_are() -> None:
+def test_what_is_no_outcome_is_rejected_with_those_there_are() -> None:
     with pytest.raises(JobFileError) as caught:
         measured(count=["views", "clck"])
     assert "statistics.count[1]: found clck" in str(caught.value)
@@ -70,8 +71,8 @@ def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
         "item click since",
     )
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
-        answer = client.predict({"user_id": 3}, [{"item_id": 1}, {"item_id": 2}])
-        assert len(answer.probabilities) == 2
+        respond = client.predict({"user_id": 3}, [{"item_id": 1}, {"item_id": 2}])
+        assert len(respond.probabilities) == 2
 
 
 @pytest.mark.system

@@ -19,7 +19,7 @@ BEGIN_S = 1_710_406_800
 MOMENTS = [datetime.fromtimestamp(BEGIN_S + i * HOUR_S, UTC) for i in range(60)]
 
 
-def told(folder: Path, times: Sequence[object], **event_time: Any) -> str:
+def reported(folder: Path, times: Sequence[object], **event_time: Any) -> str:
     """The note on times, which train and validate both give; "": neither does."""
     lines = [f'"{time}",u{i % 7},{int(i % 3 == 0)}' for i, time in enumerate(times)]
     notes = [
@@ -46,34 +46,34 @@ def told(folder: Path, times: Sequence[object], **event_time: Any) -> str:
 def test_a_number_that_is_no_likely_time_is_told_with_what_it_may_be(
     tmp_path: Path, times: Sequence[object], setting: str
 ) -> None:
-    assert f"with event_time.{setting}" in told(tmp_path, times)
+    assert f"with event_time.{setting}" in reported(tmp_path, times)
 
 
 def test_a_unit_that_a_job_names_is_believed_unless_another_fits(tmp_path: Path) -> None:
     since_begin = range(0, 600, 10)
-    assert "counts seconds from another starting point" in told(tmp_path, since_begin)
-    assert not told(tmp_path, since_begin, unit="s")
+    assert "counts seconds from another starting point" in reported(tmp_path, since_begin)
+    assert not reported(tmp_path, since_begin, unit="s")
     seconds = [round(when.timestamp()) for when in MOMENTS]
-    assert "with event_time.unit: s it is 2024-03-14" in told(tmp_path, seconds, unit="ms")
+    assert "with event_time.unit: s it is 2024-03-14" in reported(tmp_path, seconds, unit="ms")
 
 
 def test_one_time_in_the_far_past_is_no_sign_of_a_wrong_unit(tmp_path: Path) -> None:
-    assert not told(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
+    assert not reported(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
 
 
 def test_texts_that_are_not_read_are_told_with_their_format(tmp_path: Path) -> None:
     times = [f"{when:%m/%d/%Y %I:%M:%S %p}" for when in MOMENTS]
-    assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in told(tmp_path, times)
+    assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in reported(tmp_path, times)
 
 
 def test_nothing_is_said_of_good_times(tmp_path: Path) -> None:
     for times in ([when.isoformat() for when in MOMENTS], range(874_724_710, 874_724_770)):
-        assert not told(tmp_path, times)
+        assert not reported(tmp_path, times)
 
 
 def test_a_file_that_is_sorted_by_something_else_is_told(tmp_path: Path) -> None:
     lines = [f"{when.isoformat()},u{i % 5},1" for i, when in enumerate(MOMENTS)]
-    note = "is not in time order: set source.order_by: ts"
+    record = "is not in time order: set source.order_by: ts"
     by_user = sorted(lines, key=lambda line: line.split(",")[1])
-    assert all(note in output for output in outputs(tmp_path, by_user))
+    assert all(record in output for output in outputs(tmp_path, by_user))
     assert not any("source.order_by" in output for output in outputs(tmp_path, lines))

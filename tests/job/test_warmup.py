@@ -8,11 +8,12 @@ import pytest
 
 from tests.e2e.jobs import job_text
 from trilith.ingest.kernels import joining
-from trilith.job import parse_job, resolve
-from trilith.job.warmup import Duty, warm_up
+from trilith.job import parse_job
+from trilith.job.planner import resolve
+from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
-from trilith.serving.server.answers import ModelAnswers
+from trilith.serving.server.handlers import ModelHandlers
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,19 +23,19 @@ if TYPE_CHECKING:
     ("duty", "answers"), [("everything", 1), ("replica", 1), ("training", 0), ("worker", 0)]
 )
 def test_who_answers_requests_tries_that_out_before_it_follows_the_job(
-    duty: Duty, answers: int, monkeypatch: pytest.MonkeyPatch
+    duty: ProcessRole, answers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replica takes in no weights while it tries itself out, and the compiler may take a minute."""
-    rehearsed: list[ModelAnswers] = []
-    rehearse = ModelAnswers.rehearse
+    warmed_up: list[ModelHandlers] = []
+    warm_up_model = ModelHandlers.warm_up_model
 
-    def count(service: ModelAnswers) -> None:
-        rehearse(service)
-        rehearsed.append(service)
+    def count(service: ModelHandlers) -> None:
+        warm_up_model(service)
+        warmed_up.append(service)
 
-    monkeypatch.setattr(ModelAnswers, "rehearse", count)
+    monkeypatch.setattr(ModelHandlers, "warm_up_model", count)
     warm_up(resolve(parse_job(job_text())), duty=duty)
-    assert len(rehearsed) == answers
+    assert len(warmed_up) == answers
 
 
 def test_completing_examples_is_tried_out_before_any_are_learned(
@@ -46,11 +47,11 @@ def test_completing_examples_is_tried_out_before_any_are_learned(
     def noting(kind: Any) -> None:
         complete = kind.fill
 
-        def noted(self: Any, *args: Any, **options: Any) -> Any:
+        def recorded(self: Any, *args: Any, **options: Any) -> Any:
             completed.append(kind.__name__)
             return complete(self, *args, **options)
 
-        monkeypatch.setattr(kind, "fill", noted)
+        monkeypatch.setattr(kind, "fill", recorded)
 
     noting(Statistics)
     noting(Histories)

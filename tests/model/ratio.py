@@ -11,7 +11,7 @@ from trilith.model.features import DenseFeature
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.model.features.rows import Rows
+    from trilith.model.features.rows import InputRows
 
 
 @section
@@ -29,7 +29,7 @@ class Ratio(DenseFeature):
     def columns(self) -> tuple[str, ...]:
         return (self.column, self.by)
 
-    def extract(self, rows: Rows) -> F32:
+    def extract(self, rows: InputRows) -> F32:
         above, below = (rows.numbers(self.name, one).values for one in self.columns)
         with np.errstate(all="ignore"):
             found = above / below

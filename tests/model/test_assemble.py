@@ -13,7 +13,7 @@ from trilith.model.assemble import BadRow, ExampleSpec, select
 from trilith.model.errors import FeatureError
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.sample_weights import WeightSpec
@@ -22,8 +22,8 @@ from trilith.ps.stream import Span
 HOUR_2014_10_21_00 = 1_413_849_600_000_000
 
 
-def rows_of(column: Any) -> Rows:
-    return Rows(pa.record_batch({"x": column}), np.empty(0, np.int64))
+def rows_of(column: Any) -> InputRows:
+    return InputRows(pa.record_batch({"x": column}), np.empty(0, np.int64))
 
 
 def labels(column: Any, rule: str | None = None) -> tuple[list[float], dict[int, str]]:
@@ -115,7 +115,7 @@ def test_rules_make_labels_of_numbers() -> None:
         'in ["a]',
     ],
 )
-def test_what_is_no_rule_is_refused_with_an_example(rule: str) -> None:
+def test_what_is_no_rule_is_rejected_with_an_example(rule: str) -> None:
     with pytest.raises(FeatureError, match="is not a valid rule; use >=, <=, > or <"):
         LabelSpec("x", rule)
 
@@ -196,7 +196,7 @@ def test_a_time_beyond_all_calendars_is_that_records_own(unit: Any) -> None:
     assert found[3] == {"s": 1_000_000, "ms": 1_000, "us": 1, "ns": 0}[unit]
 
 
-def test_unknown_formats_are_refused_and_other_columns_have_no_time() -> None:
+def test_unknown_formats_are_rejected_and_other_columns_have_no_time() -> None:
     with pytest.raises(FeatureError, match="use auto, s, ms, us, ns, min, d, excel, iso"):
         EventTimeSpec("x", "minutes")
     for column in (pa.array([1.5]), pa.array([True]), pa.array([[1, 2]]), pa.array([{"a": 1}])):

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.computed import ComputedColumn, unsteady, with_computed
+from trilith.model.computed import ComputedColumn, nondeterministic_columns, with_computed
 from trilith.model.features import Categorical, FeatureSpec, Numeric
 
 if TYPE_CHECKING:
@@ -120,5 +120,5 @@ def test_functions_that_depend_on_more_than_their_rows_are_found_out() -> None:
         ComputedColumn("of_sights", halves, {"sights": "number"}),
         ComputedColumn("absent", halves, {"nobody": "number"}),
     ]
-    assert unsteady(computed, columns) == ["sights"]
-    assert unsteady(computed, columns.slice(0, 0)) == []
+    assert nondeterministic_columns(computed, columns) == ["sights"]
+    assert nondeterministic_columns(computed, columns.slice(0, 0)) == []

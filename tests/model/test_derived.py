@@ -13,7 +13,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features import FeatureLayout, FidField
 from trilith.model.models import build_model
-from trilith.model.models.attention import Attention
+from trilith.model.models.attention import AttentionPooling
 
 HISTORY = FidField("before", 2, "t", "attention", "item", 20)
 PLAIN = (FidField("user", 1, "t"), FidField("item", 2, "t"), FidField("tags", 3, "t", "mean"))
@@ -43,7 +43,7 @@ def test_attention_is_what_its_formula_says(dim) -> None:
     batch = replace(batch, columns={**batch.columns, "before": history})
     inputs = random_inputs(rng, build_model("fm", LAYOUT, {"dim": dim}), LAYOUT, batch)
     found, expected = np.zeros((2, 4, 1 + dim), np.float32)
-    Attention(HISTORY, 1 + dim, 1).forward(inputs, found)
+    AttentionPooling(HISTORY, 1 + dim, 1).forward(inputs, found)
     weight, places, out = (
         inputs.dense[f"before.attention.{one}"] for one in ("weight", "places", "out")
     )
@@ -78,6 +78,6 @@ def test_layers_are_all_that_the_machine_of_ids_leaves(given) -> None:
     )
 
 
-def test_a_model_without_embeddings_refuses_attention() -> None:
+def test_a_model_without_embeddings_rejects_attention() -> None:
     with pytest.raises(ModelOptionsError, match="before uses pooling: attention, which only fm"):
         build_model("logistic", LAYOUT)

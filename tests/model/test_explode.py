@@ -222,7 +222,7 @@ def test_texts_of_a_record_are_not_copied_for_its_items() -> None:
     np.testing.assert_array_equal(found.records, np.zeros(n))
 
 
-def test_what_cannot_be_meant_is_refused() -> None:
+def test_what_cannot_be_meant_is_rejected() -> None:
     for fields, words in (
         ({"lists": {}}, "no list"),
         ({"separator": ""}, "empty"),

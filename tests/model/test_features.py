@@ -301,9 +301,9 @@ def test_a_missing_column_is_named() -> None:
         extract(Categorical("c", "y", 1), pa.array([1]))
 
 
-def test_specifications_that_cannot_work_are_refused() -> None:
+def test_specifications_that_cannot_work_are_rejected() -> None:
     a = Categorical("a", "x", 1)
-    refused: list[tuple[str, Any]] = [
+    rejected: list[tuple[str, Any]] = [
         ("two features", lambda: FeatureSpec((a, Categorical("a", "y", 2)))),
         ("belongs to one table", lambda: FeatureSpec((a, Categorical("b", "y", 1, "other")))),
         ("unknown feature 'b'", lambda: FeatureSpec((a, Cross("c", ("a", "b"), 3)))),
@@ -322,7 +322,7 @@ def test_specifications_that_cannot_work_are_refused() -> None:
         ("separator is empty", lambda: MultiValued("m", "x", 1, separator="")),
         ("between -24 and 24", lambda: HourOfDay("h", 1, 30.0)),
     ]
-    for message, make in refused:
+    for message, make in rejected:
         with pytest.raises(FeatureError, match=message):
             make()
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from trilith.model.listed_texts import parts_of
-from trilith.model.written_numbers import is_doubtful, number_written
+from trilith.model.formatted_numbers import is_ambiguous_number, number_written
+from trilith.model.list_parsing import parts_of
 
 LONG = 300_000
 
@@ -14,7 +14,7 @@ LONG = 300_000
 @pytest.mark.parametrize("text", ["9" * LONG + "x", "1" + ",234" * LONG + "x", "٣" * LONG + "x"])
 def test_it_is_no_number(text: str) -> None:
     assert number_written(text) is None
-    assert not is_doubtful(text)
+    assert not is_ambiguous_number(text)
 
 
 def test_a_long_number_is_one() -> None:

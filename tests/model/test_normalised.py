@@ -133,6 +133,6 @@ def test_the_bias_starts_at_the_rate_seen_or_where_it_is_told_to() -> None:
     x = np.zeros((1, 2), np.float32)
     dense = {"linear": np.zeros(3, np.float32), BASE_RATE: np.array([1e4, 0.002], np.float32)}
     inputs = Inputs(Batch(1, {}, x, np.zeros(1, np.int64)), {}, {}, dense)
-    for told, expected in ((None, np.log(0.002 / 0.998)), (-3.0, -3.0)):
-        model = Normalised(build_model("logistic", LAYOUT, {}), LAYOUT, told)
+    for reported, expected in ((None, np.log(0.002 / 0.998)), (-3.0, -3.0)):
+        model = Normalised(build_model("logistic", LAYOUT, {}), LAYOUT, reported)
         assert model.forward(inputs)[0] == pytest.approx(expected, rel=1e-4)

@@ -15,9 +15,9 @@ from trilith.model.platt import SCALING, PlattScaling, scaled
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
 
 SPEC = FeatureSpec((Categorical("item", "item", 1), Categorical("device", "device", 2)))
 PHONE, WEB, OTHER = (2 << 48 | number for number in (3, 5, 9))

@@ -9,9 +9,9 @@ import pytest
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features.enricher import Enrichment, Examples
-from trilith.model.features.statistic import Counted, Statistic
+from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import ALL_SLOT, Statistics
-from trilith.ps.kernels.tallies import LAST, MOST_COUNT
+from trilith.ps.kernels.counters import LAST, MOST_COUNT
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
@@ -21,8 +21,8 @@ TICK = 700_000_000
 
 def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
     """Where all ids together have so many views and clicks."""
-    inputs = (Statistic(Counted(("item",)), "rate", "click", 60),)
-    statistics = Statistics((Counted(("item",)),), inputs, ("click",), (60, 3_600))
+    inputs = (Statistic(CounterKey(("item",)), "rate", "click", 60),)
+    statistics = Statistics((CounterKey(("item",)),), inputs, ("click",), (60, 3_600))
     layout = statistics.rule.layout
     whole = np.zeros(layout.width, np.uint32)
     whole[LAST] = TICK

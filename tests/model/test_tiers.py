@@ -10,7 +10,7 @@ import numpy as np
 from tests.model.cases import LAYOUTS, case
 from trilith.model.explanation import explain
 from trilith.model.features import FeatureLayout
-from trilith.model.tiers import BASE, TieredModel, naming, number_of
+from trilith.model.tiers import BASE, TieredModel, base_update, number_of
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers import RunningMean
 
@@ -54,7 +54,7 @@ def test_the_variable_names_any_base_whatever_it_named_before() -> None:
     assert number_of(store.values()[BASE]) == 0
     rng = np.random.default_rng(5)
     for number in [FIRST, SECOND, 1, (1 << 60) - 1, *rng.integers(1, 1 << 60, 200).tolist()]:
-        store.apply({BASE: naming(number)})
+        store.apply({BASE: base_update(number)})
         assert number_of(store.values()[BASE]) == number
 
 
@@ -71,7 +71,7 @@ def test_logits_add_up_and_the_next_base_is_named_by_a_push() -> None:
         (SECOND, SECOND, SECOND),
     ):
         bases.at_hand.append(newest)
-        dense[BASE] = np.concatenate([[1], naming(at)[1:]]).astype(np.float32)
+        dense[BASE] = np.concatenate([[1], base_update(at)[1:]]).astype(np.float32)
         found = tiers.forward(replace(inputs, dense=dense))
         np.testing.assert_array_equal(found, alone + even * np.float32(WEIGHTS[expected]))
         named = tiers.backward(np.ones(50, np.float32)).dense.get(BASE)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from trilith.model.errors import FeatureError
 from trilith.model.event_time import EventTimeSpec
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.time_patterns import TimePattern
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -44,7 +44,7 @@ ZONES = ["", "%z", " %z", " %Z"]
 
 def read(texts: list[str], form: str, zone: str | None = None) -> list[str]:
     """The times in UTC, or why there is none."""
-    rows = Rows(pa.RecordBatch.from_pydict({"t": texts}), np.empty(0, np.int64))
+    rows = InputRows(pa.RecordBatch.from_pydict({"t": texts}), np.empty(0, np.int64))
     times = EventTimeSpec("t", form, zone).extract(rows).tolist()
     return [
         rows.rejections[i].problem
@@ -90,10 +90,10 @@ def test_the_name_of_a_zone_is_heeded() -> None:
 
 
 @pytest.mark.parametrize("form", ["%m/%d/%Y %H:%M:%S %Z", "auto"])
-def test_a_zone_of_several_meanings_is_refused_unless_a_setting_tells_it(form: str) -> None:
+def test_a_zone_of_several_meanings_is_rejected_unless_a_setting_tells_it(form: str) -> None:
     text = ["03/14/2024 05:00:00 IST" if "%" in form else "2024-03-14 05:00:00 IST"]
-    [told] = read(text, form)
-    assert "no one meaning: set event_time.zone" in told
+    [reported] = read(text, form)
+    assert "no one meaning: set event_time.zone" in reported
     assert read(text, form, "Asia/Kolkata") == ["2024-03-13 23:30:00"]
     assert read(text, form, "Asia/Jerusalem") == ["2024-03-14 03:00:00"]
 
@@ -111,6 +111,6 @@ def test_a_number_may_lack_the_zeros_before_it() -> None:
         ("%Y-%m-%Y", "twice"),
     ],
 )
-def test_a_pattern_that_leaves_the_time_open_is_refused(form: str, told: str) -> None:
-    with pytest.raises(FeatureError, match=told):
+def test_a_pattern_that_leaves_the_time_open_is_rejected(form: str, reported: str) -> None:
+    with pytest.raises(FeatureError, match=reported):
         EventTimeSpec("t", form)

@@ -81,7 +81,7 @@ def test_parameters_are_the_dense_variables() -> None:
 
 
 @needs_torch
-def test_modules_with_buffers_or_a_wrong_output_are_refused() -> None:
+def test_modules_with_buffers_or_a_wrong_output_are_rejected() -> None:
     torch = importlib.import_module("torch")
     with pytest.raises(ModelOptionsError, match="buffers"):
         TorchModel(LAYOUT, 4, torch.nn.BatchNorm1d(3), init_scale=0.3)

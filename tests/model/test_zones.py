@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from trilith.model.errors import FeatureError
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import DayOfWeek, HourOfDay
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.zones import zone_named
 
 ZONES = [
@@ -45,7 +45,9 @@ def test_clocks_show_what_python_says(name: str, times_s: list[int]) -> None:
 
 def ids(feature: HourOfDay | DayOfWeek, *moments: str) -> list[int]:
     times = [round(datetime.fromisoformat(when).timestamp()) * SECOND_US for when in moments]
-    rows = Rows(pa.RecordBatch.from_pydict({"x": pa.nulls(len(times))}), np.array(times, np.int64))
+    rows = InputRows(
+        pa.RecordBatch.from_pydict({"x": pa.nulls(len(times))}), np.array(times, np.int64)
+    )
     return [int(fid) & 0xFFFF for fid in feature.extract(rows, {}).fids]
 
 
@@ -71,14 +73,14 @@ def test_seven_o_clock_in_berlin_is_seven_in_summer_as_well() -> None:
     ],
 )
 def test_times_that_name_no_zone_are_those_of_the_setting(column: Any) -> None:
-    rows = Rows(pa.RecordBatch.from_pydict({"t": column}), np.empty(0, np.int64))
+    rows = InputRows(pa.RecordBatch.from_pydict({"t": column}), np.empty(0, np.int64))
     [time] = EventTimeSpec("t", zone="Europe/Berlin").extract(rows).tolist()
     assert datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time) == datetime(
         2024, 7, 15, 5, 30, tzinfo=UTC
     )
 
 
-def test_an_unknown_zone_is_refused_with_the_name_that_is_meant() -> None:
+def test_an_unknown_zone_is_rejected_with_the_name_that_is_meant() -> None:
     with pytest.raises(FeatureError, match="did you mean Europe/Berlin"):
         HourOfDay("hour", 1, zone="Europe/Berln")
     with pytest.raises(FeatureError, match="unknown time zone"):

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 S = 1_000_000
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 STEP_S = 0.5
 WINDOW_S = 15
 # Senders take so long at the most, and after a pause try again within so long.
@@ -131,7 +131,7 @@ class World:
 
 def catch_up(process: JoinerProcess, world: World) -> None:
     """Let the joiner read all that partitions have which answer."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     streams = {"impressions": world.views, "actions": world.clicks}
 
     def is_done() -> bool:
@@ -139,7 +139,7 @@ def catch_up(process: JoinerProcess, world: World) -> None:
             one.name in streams[one.stream].hung
             or (
                 one.quiet_from_s is not None
-                and one.answered_s == world.now_s
+                and one.responded_s == world.now_s
                 and process._inputs.positions[one.stream][one.name]
                 == len(streams[one.stream].contents[one.name])
             )
@@ -161,7 +161,7 @@ def test_a_pause_of_any_length_changes_no_example(
 ) -> None:
     # Time does not pass by itself here.
     monkeypatch.setattr(process_module, "_TAKE_S", 0.001)
-    monkeypatch.setattr(inputs, "_PATIENCE_S", 0.001)
+    monkeypatch.setattr(inputs, "_TIMEOUT_S", 0.001)
     seed = seed_of(run)
     rng = np.random.default_rng(seed)
     world, sink = World(rng), ListSink()

@@ -85,8 +85,8 @@ def test_a_restored_shard_goes_on_as_if_it_had_never_stopped(
         assert again.push(push) == original.push(push)
         assert again.digest() == original.digest()
         mine, its = again.seal(sealed_us=0), original.seal(sealed_us=0)
-        assert (mine.tallies, mine.positions, mine.owners) == (
-            its.tallies,
+        assert (mine.counters, mine.positions, mine.owners) == (
+            its.counters,
             its.positions,
             its.owners,
         )

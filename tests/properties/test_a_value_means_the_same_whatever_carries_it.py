@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.labels import LabelSpec
 from trilith.model.values import unified
 from trilith.serving.predict.inputs import input_fields
@@ -218,7 +218,7 @@ def test_a_list_is_a_separated_text(values: list[list[str] | None]) -> None:
 
 
 def _times(column: Column) -> list[int]:
-    rows = Rows(pa.record_batch({"x": column}), np.zeros(0, np.int64))
+    rows = InputRows(pa.record_batch({"x": column}), np.zeros(0, np.int64))
     found: list[int] = EventTimeSpec("x").extract(rows).tolist()
     assert not rows.rejections
     return found
@@ -257,6 +257,6 @@ def test_a_label_is_the_same_in_every_spelling(clicked: list[bool]) -> None:
     for yes, no in ((1, 0), (1, -1), (1.0, 0.0), (True, False), ("1", "-1"), ("TRUE", "False")):
         values = [yes if each else no for each in clicked]
         for carrier in CARRIERS:
-            rows = Rows(pa.record_batch({"x": carrier(values)}), np.zeros(0, np.int64))
+            rows = InputRows(pa.record_batch({"x": carrier(values)}), np.zeros(0, np.int64))
             assert LabelSpec("x").extract(rows).tolist() == expected
             assert not rows.rejections

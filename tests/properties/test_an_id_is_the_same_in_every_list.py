@@ -12,19 +12,19 @@ import pytest
 from tests.more import more
 from trilith.ingest import events_pb2
 from trilith.ingest.arrow import concatenated
-from trilith.ingest.events_service.over_http import _feedback_lines
+from trilith.ingest.events_service.http_endpoints import _feedback_lines
 from trilith.ingest.events_service.payload import columns_of, read_records
 from trilith.ingest.events_service.python_records import plain_record
 from trilith.ingest.joiner.keys import keys_of
 from trilith.model.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
 from trilith.model.fids import fid
-from trilith.serving.predict.direct import DirectReader, WireRequest
+from trilith.serving.predict.fast_path import FastPathReader, WireRequest
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
 from trilith.serving.server import json_messages
-from trilith.serving.server.over_http import _predict_message
+from trilith.serving.server.http_api import _predict_message
 
 URL = "https://shop.example/" + "a-long-path/" * 300
 # Each ID as a string, with its other spellings.
@@ -87,7 +87,7 @@ def appended(records):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_click_has_the_key_of_its_impression(seed) -> None:
-    rng, direct = np.random.default_rng(seed), DirectReader(ITEMS, 100, 1_000)
+    rng, direct = np.random.default_rng(seed), FastPathReader(ITEMS, 100, 1_000)
     for names, items in slates(seed):
         expected = [fid(1, name) for name in names]
         keys = keys_of(pa.record_batch({"request_id": ["5"] * len(names), "item": names}))[0]

@@ -87,7 +87,7 @@ class Shards:
     """Two shards, and what each of them has learned, by pass and record."""
 
     passes: int
-    standings: tuple[Positions, Positions] = field(default_factory=lambda: ({}, {}))
+    states: tuple[Positions, Positions] = field(default_factory=lambda: ({}, {}))
     learned: tuple[Counter[tuple[int, str]], Counter[tuple[int, str]]] = field(
         default_factory=lambda: (Counter(), Counter())
     )
@@ -95,15 +95,15 @@ class Shards:
 
     def learn(self, source: FileSource, batch_size: int, batches: int | None) -> None:
         """A run that is killed after so many batches, the last of which reaches one shard only; None: to the end."""
-        at = oldest(self.standings)
+        at = oldest(self.states)
         done = {
             name: min(at.get(name_in_pass(name, number), 0) for number in range(self.passes))
             for name in at
             if pass_of(name) == 0
         }
-        source.go_on(done, self.newest_us)
+        source.resume(done, self.newest_us)
         source.recognise(done)
-        one, other = self.standings
+        one, other = self.states
         uneven = {name_in_source(name) for name in at if one.get(name, 0) != other.get(name, 0)}
         names = [*source.partitions(), *uneven.difference(source.partitions())]
         for number in range(self.passes):
@@ -113,16 +113,14 @@ class Shards:
                 columns=COLUMNS,
                 batch_size=batch_size,
             )
-            for batch in stream.read(
-                [name_in_pass(name, number) for name in names], self.standings
-            ):
+            for batch in stream.read([name_in_pass(name, number) for name in names], self.states):
                 ids = [str(one) for one in batch.columns["id"].to_pylist()]
-                ids += [json.loads(bad.record.record)["id"] for bad in batch.misfits]
+                ids += [json.loads(bad.record.record)["id"] for bad in batch.invalid_records]
                 batches = None if batches is None else batches - 1
-                for standing, learned in zip(self.standings, self.learned, strict=True):
-                    if all(standing.get(span.partition, 0) <= span.begin for span in batch.spans):
+                for state, learned in zip(self.states, self.learned, strict=True):
+                    if all(state.get(span.partition, 0) <= span.begin for span in batch.spans):
                         learned.update((number, one) for one in ids)
-                        standing.update((span.partition, span.end) for span in batch.spans)
+                        state.update((span.partition, span.end) for span in batch.spans)
                     if batches == 0:
                         break
                 self.newest_us = max(self.newest_us, int(batch.event_ts_us.max(initial=0)))

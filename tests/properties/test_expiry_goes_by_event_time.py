@@ -78,7 +78,7 @@ def rebuilt(table: Table, change: TableDelta, *, base: bool, reader: Table) -> T
     reader.load(change, fresh=base)
     reader.admission.apply(counted, replace=base)
     reader.advance_clock(table.clock_s)
-    reader.carry_on(table.tally())
+    reader.carry_on(table.counter())
     return reader
 
 
@@ -199,9 +199,9 @@ def test_a_push_may_cost_every_fid_one_expiry_and_one_eviction() -> None:
     table.push(gradients(np.concatenate([fids_of(range(3_000), slot=2), first])), now_s=11)
     change = table.seal()
     assert len(table) == 2_000
-    tally = table.tally()
-    assert tally.rows_expired == 2_000
-    assert tally.rows_evicted == 3_000
+    counter = table.counter()
+    assert counter.rows_expired == 2_000
+    assert counter.rows_evicted == 3_000
     assert len(change.removed) == 5_000
 
 

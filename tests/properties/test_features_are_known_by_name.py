@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -81,7 +82,7 @@ class Ended:
         text = job_text(store={"url": str(store), "checkpoint_every": "1h"}, admin="off", **changes)
         plan = resolve(parse_job(text))
         with LocalRun(
-            plan, clock=ManualClock(1), serve=False, on_batch=observe, say=self.said.append
+            plan, clock=ManualClock(1), serve=False, on_batch=observe, notify=self.said.append
         ) as run:
             run.run(stop)
             self.digest = run.digest()

@@ -111,9 +111,9 @@ class TableMachine(RuleBasedStateMachine):
         grads = (np.arange(len(chosen) * WIDTH, dtype=np.float32) % 5 + size).reshape(-1, WIDTH)
         first = self.first_weights(fids)
         expired = self.table.stats().rows_expired
-        created, refused = self.table.push(gradients(fids, grads), now_s=now_s)
+        created, rejected = self.table.push(gradients(fids, grads), now_s=now_s)
         self.clock_s = max(self.clock_s, now_s)
-        assert refused == 0
+        assert rejected == 0
         assert created == sum(not self.has(fid) for fid in chosen)
         overdue = [fid for fid in chosen if fid in self.rows and self.due(fid)]
         assert self.table.stats().rows_expired - expired == len(overdue)

@@ -145,18 +145,18 @@ def test_only_slots_that_turn_fids_away_have_admission() -> None:
 
 
 @pytest.mark.parametrize("occurrences", [0, -1, 65_536])
-def test_a_threshold_that_can_never_be_met_is_refused(occurrences: int) -> None:
+def test_a_threshold_that_can_never_be_met_is_rejected(occurrences: int) -> None:
     with pytest.raises(SpecError, match="between 1 and 65,535"):
         AdmitAfter(occurrences)
 
 
 @pytest.mark.parametrize("probability", [0.0, -0.1, 1.1, float("nan"), 1e-300])
-def test_a_probability_that_can_never_admit_is_refused(probability: float) -> None:
+def test_a_probability_that_can_never_admit_is_rejected(probability: float) -> None:
     with pytest.raises(SpecError, match="above 0"):
         AdmitWithProbability(probability)
 
 
-def test_impossible_filters_are_refused() -> None:
+def test_impossible_filters_are_rejected() -> None:
     with pytest.raises(SpecError, match="slot"):
         AdmissionFilter({65_536: AdmitAll()})
     with pytest.raises(SpecError, match="remembered_fids"):

@@ -279,7 +279,7 @@ def damaged_states(state: FilterDelta) -> list[FilterDelta]:
 
 
 @pytest.mark.parametrize("number", range(10))
-def test_a_damaged_state_is_refused_and_changes_nothing(number: int) -> None:
+def test_a_damaged_state_is_rejected_and_changes_nothing(number: int) -> None:
     admission = counting()
     add(admission, fids_of(range(100)))
     state = exported(admission)
@@ -292,6 +292,6 @@ def test_a_damaged_state_is_refused_and_changes_nothing(number: int) -> None:
 
 
 @pytest.mark.parametrize("other", [counting(3, 4096), counting(300)], ids=["lines", "cells"])
-def test_a_state_of_another_configuration_is_refused(other: AdmissionFilter) -> None:
+def test_a_state_of_another_configuration_is_rejected(other: AdmissionFilter) -> None:
     with pytest.raises(SpecError, match="remembered_fids"):
         counting().apply(exported(other), replace=True)

@@ -219,11 +219,11 @@ def test_no_batch_reads_a_later_tick_whatever_the_schedule(seed):
     ],
 )
 def test_reports_and_windows_survive_the_wire(report):
-    asked = messages.Asked(0, 2, 5)
-    assert messages.read_align_request(messages.align_request(asked, report, 9)) == (
-        asked,
+    requested = messages.TargetShard(0, 2, 5)
+    assert messages.read_align_request(messages.align_request(requested, report, 9)) == (
+        requested,
         report,
         9,
     )
     for window in (None, Window(-1), Window(8, 16, has_barrier=True, is_behind=True)):
-        assert messages.read_window_answer(messages.window_answer(window)) == window
+        assert messages.read_window_response(messages.window_response(window)) == window

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.handle import Pending
+    from trilith.ps.handle import PendingCall
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ class DictShard:
         self.reached: Positions = {}
         self.pushes: list[Push] = []
         self.fails = False
-        self.refuses = False
+        self.rejects = False
         self.owners: dict[str, int] = {}
         self.closed = False
 
@@ -79,7 +79,7 @@ class DictShard:
     def push(self, push: Push) -> PushReceipt:
         if self.fails:
             raise ConnectionError("lost")
-        if self.refuses:
+        if self.rejects:
             raise PositionGapError("p", 5, push.spans[0].begin, push.spans[0].end)
         if all(span.end <= self.reached.get(span.partition, 0) for span in push.spans):
             return PushReceipt(applied=False)
@@ -94,15 +94,15 @@ class DictShard:
                 self.counts[key] = self.counts.get(key, 0) + int(count)
         for name, grad in push.dense.items():
             self.dense[name] += grad
-        return PushReceipt(applied=True, rows_created=created, rows_refused=1)
+        return PushReceipt(applied=True, rows_created=created, rows_rejected=1)
 
     def positions(self) -> Positions:
         return dict(self.reached)
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}))
 
-    def begin_push(self, push: Push) -> Pending[PushReceipt]:
+    def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         return Done(self.push(push))
 
     def fence(self, owners: Mapping[str, int]) -> None:
@@ -194,7 +194,7 @@ def test_every_shard_gets_every_position_even_if_it_owns_none_of_the_batch() -> 
     receipt = client.push(
         Push((Span("p", 0, 10),), event_ts_us=5, ingest_us=7, generation=3, rows={}, dense={})
     )
-    assert receipt == PushReceipt(applied=True, rows_created=0, rows_refused=4)
+    assert receipt == PushReceipt(applied=True, rows_created=0, rows_rejected=4)
     for handle in handles:
         assert handle.pushes == [Push((Span("p", 0, 10),), 5, 7, 3)]
 
@@ -249,7 +249,7 @@ def test_a_pull_without_dense_variables_asks_owners_of_its_fids_alone() -> None:
 
 
 @pytest.mark.system
-def test_calls_under_way_are_collected_by_another_thread_in_any_order() -> None:
+def test_calls_in_flight_are_collected_by_another_thread_in_any_order() -> None:
     rng = np.random.default_rng(1)
     handles, _ = late_shards(3)
     client = RoutingClient(handles)
@@ -281,7 +281,7 @@ def test_a_call_that_fails_at_one_shard_is_over_at_all_before_it_says_so() -> No
     handles, log = late_shards(3)
     client = RoutingClient(handles)
     handles[0].reached = {"p": 0}
-    handles[1].refuses = True
+    handles[1].rejects = True
     with pytest.raises(PositionGapError):
         client.push(Push((Span("p", 0, 1),), event_ts_us=0, rows={}, dense={}))
     assert log == ["begin push"] * 3 + ["collect push"] * 3
@@ -379,7 +379,7 @@ def test_an_even_map_gives_every_shard_its_share(shards: int) -> None:
     assert (np.diff(even_shard_map(shards).astype(int)) >= 0).all()
 
 
-def test_impossible_maps_are_refused() -> None:
+def test_impossible_maps_are_rejected() -> None:
     for shards in (0, 1025):
         with pytest.raises(SpecError, match="buckets"):
             even_shard_map(shards)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.ps.features import FeatureDescription
-from trilith.ps.kernels import tallies
+from trilith.ps.kernels import counters
 from trilith.ps.state import counters as read
 from trilith.ps.state.counters import WindowedCounters, decode_counters, parts_of
 from trilith.worker.kernels.popularity import BINS, score_by_clicks
@@ -17,7 +17,7 @@ def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
     """The row of one id, seen at these times, each a page."""
     n = len(times_s)
     rows = np.zeros((2, HOUR.layout.width), np.uint32)
-    ticks = np.array(times_s) // tallies.TICK_S + 1
+    ticks = np.array(times_s) // counters.TICK_S + 1
     score_by_clicks(
         np.ones(n, np.int64),
         np.arange(n + 1),
@@ -59,16 +59,16 @@ def test_labels_are_called_by_their_names() -> None:
 
 
 def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
-    tally, numbers = WindowedCounters(1, (3_600,), ("stars",)), np.array([-2.5, 1e9, -7.25, 4.0])
-    rows = np.zeros((2, tally.layout.width), np.uint32)
-    at = tally.layout.counts_at + 2 * tally.layout.outcomes
-    rows[:, tallies.LAST] = 1
+    counter, numbers = WindowedCounters(1, (3_600,), ("stars",)), np.array([-2.5, 1e9, -7.25, 4.0])
+    rows = np.zeros((2, counter.layout.width), np.uint32)
+    at = counter.layout.counts_at + 2 * counter.layout.outcomes
+    rows[:, counters.LAST] = 1
     for value, row in zip(numbers, (0, 0, 0, 1), strict=True):
-        one = np.zeros((1, tally.layout.width), np.uint32)
-        one[0, tallies.LAST] = 1
-        one[0, at : at + 2 * tallies.PARTS : 2] = parts_of(np.array([value]))[0]
-        tallies.add_tallies(rows[row], one[0], tally.layout, tally.panes)
-    found = decode_counters(tally, rows.view(np.float32), None, 0)
+        one = np.zeros((1, counter.layout.width), np.uint32)
+        one[0, counters.LAST] = 1
+        one[0, at : at + 2 * counters.PARTS : 2] = parts_of(np.array([value]))[0]
+        counters.add_counters(rows[row], one[0], counter.layout, counter.panes)
+    found = decode_counters(counter, rows.view(np.float32), None, 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]
     assert "mean stars 4 in 1h" in found.in_words(1, 0)
 
@@ -78,6 +78,6 @@ def test_constants_are_those_of_the_kernels() -> None:
         *("TICK_S", "LAST", "FIRST", "TIMES"),
         *("PART_BITS", "FRACTION_BITS", "COUNT_PARTS", "PARTS"),
     ):
-        assert getattr(tallies, name) == getattr(read, name)
-    tally = WindowedCounters(3, (600, 86_400))
-    assert tally.layout.counts_at == tallies.TIMES + 3 + 2
+        assert getattr(counters, name) == getattr(read, name)
+    counter = WindowedCounters(3, (600, 86_400))
+    assert counter.layout.counts_at == counters.TIMES + 3 + 2

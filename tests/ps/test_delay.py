@@ -116,6 +116,6 @@ def test_a_delayed_push_survives_the_wire():
         np.arange(3, dtype=np.uint64), grads, np.ones(3, np.uint32), np.float32([1, 2, 3])
     )
     push = Push((Span("p", 0, 1),), 0, rows={"t": rows}, origin=Origin((7,), 0.25, FIELDS))
-    _, found = messages.read_push_request(messages.push_request(messages.Asked(0, 1), push))
+    _, found = messages.read_push_request(messages.push_request(messages.TargetShard(0, 1), push))
     assert found.origin == push.origin
     assert found.rows["t"].projections.tolist() == [1, 2, 3]

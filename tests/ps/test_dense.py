@@ -105,7 +105,7 @@ def test_a_restored_store_goes_on_like_the_one_it_came_from() -> None:
         ({"b": np.array([0, 1.1e15, 0, 0], np.float32)}, NonFiniteGradientError, "1e.15"),
     ],
 )
-def test_unusable_gradients_are_refused(
+def test_unusable_gradients_are_rejected(
     grads: dict[str, np.ndarray], error: type[Exception], says: str
 ) -> None:
     with pytest.raises(error, match=says):
@@ -122,7 +122,7 @@ def test_restoring_another_shape_or_optimizer_changes_nothing() -> None:
     assert np.array_equal(store.values()["w"], before["w"])
 
 
-def test_impossible_specs_are_refused() -> None:
+def test_impossible_specs_are_rejected() -> None:
     with pytest.raises(SpecError, match="name"):
         DenseSpec("", (1,), Sgd())
     with pytest.raises(SpecError, match="every dimension must be at least 1"):

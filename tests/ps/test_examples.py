@@ -138,7 +138,7 @@ def test_a_rate_of_one_in_a_thousand_is_found_and_stays() -> None:
     assert shard.pull_dense()[BASE_RATE][1] == pytest.approx(1e-3, rel=0.01)
 
 
-def test_examples_of_other_fields_are_refused() -> None:
+def test_examples_of_other_fields_are_rejected() -> None:
     shard = shard_of(0)
     log = Log(1, 10, ragged=True, weighted=False)
     examples = log.examples(0, 10)

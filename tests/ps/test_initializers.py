@@ -151,6 +151,6 @@ def test_zeros_are_zeros() -> None:
         ({"kind": "normal", "scale": 1.0, "leading_zeros": -1}, "leading_zeros"),
     ],
 )
-def test_impossible_settings_are_refused(settings: dict[str, object], says: str) -> None:
+def test_impossible_settings_are_rejected(settings: dict[str, object], says: str) -> None:
     with pytest.raises(SpecError, match=says):
         Initializer(**settings)  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.ps.fids import fids_of, gradients, same_line_and_tag, same_lines
 from trilith.base.errors import ShapeError, TableFullError
-from trilith.ps.block.block import TableDelta, TableTally
+from trilith.ps.block.block import TableCounter, TableDelta
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.table import SlotPolicy, Table, TableSpec
@@ -103,7 +103,7 @@ def test_what_changed_before_a_load_stays_changed() -> None:
     assert change.removed.tolist() == [3]
 
 
-def test_a_load_that_does_not_fit_is_refused() -> None:
+def test_a_load_that_does_not_fit_is_rejected() -> None:
     small = Table(replace(SPEC, capacity_rows=50))
     change = taught(fids_of(range(51))).export()
     for fresh in (False, True):
@@ -153,13 +153,13 @@ def test_forgotten_changes_are_not_sealed_but_later_ones_are() -> None:
     assert (change.fids.tolist(), change.removed.tolist()) == ([5], [])
 
 
-def test_a_tally_is_carried_on() -> None:
+def test_a_counter_is_carried_on() -> None:
     spec = TableSpec("t", 1, Sgd(1.0), slots=(SlotPolicy(1, ttl_s=5),), capacity_rows=100)
     table, heir = Table(spec), Table(spec)
     table.push(gradients(fids_of(range(10), slot=1)), now_s=0)
     table.expire(now_s=9, budget_rows=100)
-    assert table.tally() == TableTally(rows_admitted=10, rows_expired=10)
-    heir.carry_on(table.tally())
-    assert heir.tally() == table.tally()
+    assert table.counter() == TableCounter(rows_admitted=10, rows_expired=10)
+    heir.carry_on(table.counter())
+    assert heir.counter() == table.counter()
     heir.push(gradients(fids_of(range(3))), now_s=9)
     assert heir.stats().rows_admitted == 13

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from trilith.ps import event_order
 from trilith.ps.kernels import event_order as kernels
-from trilith.ps.kernels.memories import ENTRY
+from trilith.ps.kernels.sequences import ENTRY
 from trilith.ps.merge_rules import AppendLatest, KeepLatest
 
 if TYPE_CHECKING:

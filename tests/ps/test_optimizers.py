@@ -282,7 +282,7 @@ def test_kinds_are_distinct() -> None:
         (GroupLassoFtrl, {"group_l21": math.inf}, "group_l21"),
     ],
 )
-def test_impossible_settings_are_refused_by_name(
+def test_impossible_settings_are_rejected_by_name(
     kind: type[Optimizer], settings: dict[str, float], names: str
 ) -> None:
     with pytest.raises(SpecError, match=names):

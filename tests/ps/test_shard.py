@@ -37,7 +37,7 @@ def test_a_push_sent_twice_is_applied_once() -> None:
 
 
 @pytest.mark.parametrize(("begin", "end"), [(25, 35), (0, 31), (31, 40), (40, 40)])
-def test_a_push_that_straddles_or_leaves_a_gap_is_refused(begin: int, end: int) -> None:
+def test_a_push_that_straddles_or_leaves_a_gap_is_rejected(begin: int, end: int) -> None:
     shard = started()
     before = shard.digest()
     with pytest.raises(PositionGapError) as caught:
@@ -163,7 +163,7 @@ def test_a_clock_beyond_what_a_row_can_hold_stops_there() -> None:
     assert len(shard.table("factors")) >= rows // 4  # those just seen are not taken for old
 
 
-def test_two_tables_of_one_name_are_refused() -> None:
+def test_two_tables_of_one_name_are_rejected() -> None:
     with pytest.raises(SpecError):
         ShardSpec("m", (SPEC.tables[0], SPEC.tables[0]))
     with pytest.raises(SpecError):

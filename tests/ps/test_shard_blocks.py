@@ -122,7 +122,7 @@ FOREIGN: dict[str, tuple[Callable[[Block], Block], type[PsError]]] = {
 
 
 @pytest.mark.parametrize("what", FOREIGN)
-def test_a_block_that_does_not_fit_is_refused_whole(what: str) -> None:
+def test_a_block_that_does_not_fit_is_rejected_whole(what: str) -> None:
     spoil, error = FOREIGN[what]
     shard, reader = make(generation=1), make(generation=1)
     shard.push(make_push(1, 0, 1, generation=1))

@@ -100,8 +100,8 @@ def test_with_admission_a_missing_fid_reads_as_zeros(
     )
     assert not table.pull(fids_of(range(5), slot=1)).any()
     assert table.pull(fids_of(range(5), slot=2)).all()
-    created, refused = table.push(gradients(fids_of(range(5), slot=1), 1.0, 4, count=2), now_s=0)
-    assert (created, refused) == (0, 10)
+    created, rejected = table.push(gradients(fids_of(range(5), slot=1), 1.0, 4, count=2), now_s=0)
+    assert (created, rejected) == (0, 10)
     assert not table.pull(fids_of(range(5), slot=1)).any()
 
 

@@ -44,7 +44,7 @@ def test_a_link_between_freed_rows_is_no_key() -> None:
     assert table.contains(fids_of(range(200))).tolist() == [True] * 100 + [False] * 100
 
 
-def test_a_full_table_refuses_whole_pushes_only() -> None:
+def test_a_full_table_rejects_whole_pushes_only() -> None:
     table = counting(capacity_rows=10)
     table.push(gradients(fids_of(range(8))), now_s=0)
     table.check(gradients(fids_of(range(10))))

@@ -20,9 +20,10 @@ from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
 from tests.released.loops import ITEMS, USERS, happened, send_traffic
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.streams import LogStreams
-from trilith.job import load_job, resolve
-from trilith.job.plan import Learned
-from trilith.ps.store.catalog import Catalog
+from trilith.job import load_job
+from trilith.job.plan import TrainedModel
+from trilith.job.planner import resolve
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.whole_shard import read_whole_shard
@@ -126,9 +127,9 @@ def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
     """A restart or a rollback restores the release's checkpoint, and another job's server may follow it."""
     unpacked("499ec90", tmp_path)
     location = open_location(str(tmp_path / "stores" / "stateful"))
-    manifest = Catalog(location).newest_whole()
+    manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
-    plan = resolve(load_job(tmp_path / "stateful.yaml")).fitted(Learned(manifest.description))
+    plan = resolve(load_job(tmp_path / "stateful.yaml")).fitted(TrainedModel(manifest.description))
     stored = read_whole_shard(location, manifest, manifest.shards[0], with_state=False)
     [restored] = restore_shards(location, manifest, plan.shard_specs(1))
     followed = served_blocks(plan.shard_specs(1))(stored)

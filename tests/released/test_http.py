@@ -12,7 +12,8 @@ from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.released.archives import records_of, unpacked
 from tests.released.exchanges import exchange, is_ready
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

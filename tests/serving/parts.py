@@ -14,7 +14,7 @@ from tests.processes import Forked
 from tests.serving.world import DEADLINE_S, NOW_US, SEED, SPEC, TABLE, TABLE_SPEC, fids_of
 from tests.serving.world import MODEL as NAME
 from trilith.base.clock import ManualClock
-from trilith.base.rpc.tokens import OwnToken
+from trilith.base.rpc.tokens import ClientToken
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
 from trilith.ps.store.rows import bucket_ranges, in_buckets
@@ -155,7 +155,7 @@ class PartServers:
                 part,
                 [server.target, *(more or {}).get(part.number, ())],
                 rule,
-                token=OwnToken(None),
+                token=ClientToken(None),
                 timeout_s=DEADLINE_S,
             )
             for part, server in zip(self.parts, self.servers, strict=True)

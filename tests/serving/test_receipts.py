@@ -81,7 +81,7 @@ def test_a_response_that_arrives_after_the_deadline_is_discarded(
     ):
         client.predict(CONTEXT, ITEMS, request_id="before")
         until(lambda: one.written, "the receipt has arrived")
-        while one.server.requests().answered < 2:  # until the server has finished one in time
+        while one.server.requests().responded < 2:  # until the server has finished one in time
             client.get_model()
             passing.clear()
             with pytest.raises(PredictError):
@@ -111,7 +111,7 @@ def test_only_the_winner_of_a_hedged_call_is_written() -> None:
         slow_passes.clear()
         fast_passes.clear()
         call = thread.submit(client.predict, CONTEXT, ITEMS, request_id="hedged")
-        until(lambda: all(one.server.requests().answered for one in (loser, winner)), "both ended")
+        until(lambda: all(one.server.requests().responded for one in (loser, winner)), "both ended")
         fast_passes.set()
         call.result()
         slow_passes.set()

@@ -31,7 +31,7 @@ from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.errors import NoReplicaError, PredictError
 from trilith.serving.exploration.policies import Explore, Thompson
 from trilith.serving.heartbeat import DesiredReplicaState
-from trilith.serving.multiprocess.answering_processes import AnsweringProcesses
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.server.impressions import ImpressionSink
 
@@ -110,7 +110,7 @@ def test_several_processes_answer_from_the_rows_that_this_one_keeps(leaders: Lea
         until(lambda: bool(written))
         assert set(written[0].column("item").to_pylist()[:2]) == {1, 2}
         server = process.server
-        assert isinstance(server, AnsweringProcesses)
+        assert isinstance(server, MultiprocessServer)
         page = f"http://127.0.0.1:{server.metrics_port}/"
         counted = 'trilith_serving_requests_total{code="OK",method="Predict"}'
         until(lambda: counted in urlopen(page).read().decode())
@@ -148,7 +148,7 @@ def test_one_that_starts_answers_with_what_leaders_have_not_with_an_old_checkpoi
         process.replica.when_ready(
             lambda: at.append(tuple(one.epoch for one in process.replica.version().shards))
         )
-        leaders.mend()
+        leaders.fix()
         wait_for(process, leaders)
         until(lambda: at, "it is told")
         assert at == [tuple(one.epoch for one in leaders.cursors())]

@@ -152,5 +152,5 @@ def predicted(server: PredictServer) -> float:
 
 def wait_until_used(client: PredictClient, *targets: str) -> None:
     """Wait until a client knows that these servers answer: before, it asks whoever is connected first."""
-    asked = [one for one in client._roster._servers if one.target in targets]
-    until(lambda: all(one.is_good() and one.is_connected for one in asked), f"use of {targets}")
+    requested = [one for one in client._roster._servers if one.target in targets]
+    until(lambda: all(one.is_good() and one.is_connected for one in requested), f"use of {targets}")

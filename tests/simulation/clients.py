@@ -10,7 +10,7 @@ from trilith.ps.net.selection import Selection, selected
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.network import Call
     from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
@@ -31,16 +31,16 @@ _HEARTBEAT_S = 2.5
 class ShardPortClient:
     """A ShardPort. As on Ray, a command reaches whichever process is in the seat when it is sent."""
 
-    def __init__(self, cluster: Cluster, seat: Seat) -> None:
+    def __init__(self, cluster: Cluster, instance: Instance) -> None:
         self._cluster = cluster
-        self._seat = seat
+        self._instance = instance
 
     def __getattr__(self, command: str) -> Callable[..., Any]:
         def call(*args: Any, **named: Any) -> Any:
-            seat, server = self._seat, self._seat.program
+            instance, server = self._instance, self._instance.program
             return self._cluster.network.send(
-                seat.name,
-                None if server is None else seat.running,
+                instance.name,
+                None if server is None else instance.running,
                 command,
                 lambda: getattr(server, command)(*args, **named),
                 _COMMAND_S.get(command, _OTHER_COMMANDS_S),
@@ -135,14 +135,14 @@ class CoordinatorClient:
         return self._call("replica_heartbeat", heartbeat)
 
     def _call(self, method: str, heartbeat: object) -> Any:
-        seat = self._cluster.coordinator_seat
-        coordinator = seat.program
+        instance = self._cluster.coordinator_instance
+        coordinator = instance.program
         if coordinator is None:
             raise JobBusyError("the coordinator is starting")
         try:
             return self._cluster.network.send(
-                seat.name,
-                seat.running,
+                instance.name,
+                instance.running,
                 method,
                 lambda: getattr(coordinator, method)(heartbeat),
                 _HEARTBEAT_S,

@@ -20,16 +20,16 @@ from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseErro
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import LEASE_S
+from trilith.ps.store.maintenance import MaintenancePolicy
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.store.tasks import run_in_place
-from trilith.ps.store.upkeep import UpkeepPolicy
 from trilith.serving import replica_process
 from trilith.serving.server.request_counts import RequestCounts
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from tests.simulation.scheduler import Scheduler
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.routing_table import Leader
     from trilith.ps.store.location import Location
     from trilith.ps.store.resume import ResumeSpec
@@ -72,14 +72,14 @@ class Setup:
     is_local: bool = False
 
 
-class Seat:
-    """A named place for one process, which is a ShardSeat if the process is a shard server.
+class Instance:
+    """A named place for one process, which is a ShardInstance if the process is a shard server.
 
     running: the process in it. program: its ShardServer, WorkerLoop, ReplicaProcess or Coordinator, once that is built.
     process: its ID as the fleet knows it. The fleet notices a death late.
     """
 
-    def __init__(self, cluster: Cluster, name: str, main: Callable[[Seat], None]) -> None:
+    def __init__(self, cluster: Cluster, name: str, main: Callable[[Instance], None]) -> None:
         self.name = name
         self.running: Process | None = None
         self.program: Any = None
@@ -145,10 +145,10 @@ class Cluster:
         self.has_room = True
         self.is_ending = False
         self.changes, self.changed = 0, WaitQueue()
-        self.coordinator_seat = Seat(self, "coordinator", self._run_coordinator)
-        self.shard_seats: list[list[Seat]] = []
-        self.worker_seats: list[Seat] = []
-        self.replica_seats: list[Seat] = []
+        self.coordinator_instance = Instance(self, "coordinator", self._run_coordinator)
+        self.shard_instances: list[list[Instance]] = []
+        self.worker_instances: list[Instance] = []
+        self.replica_instances: list[Instance] = []
         self.target: JobTarget | None = None
         self._is_running = False
         self._resume: ResumeSpec | None = None
@@ -156,32 +156,34 @@ class Cluster:
     @property
     def coordinator(self) -> Coordinator | None:
         """The coordinator, if one has started and is alive."""
-        seat = self.coordinator_seat
-        return seat.program if seat.running is not None and seat.running.is_alive else None
+        instance = self.coordinator_instance
+        return (
+            instance.program if instance.running is not None and instance.running.is_alive else None
+        )
 
     @property
-    def seats(self) -> list[Seat]:
-        shards = [seat for seats in self.shard_seats for seat in seats]
-        return [self.coordinator_seat, *shards, *self.worker_seats, *self.replica_seats]
+    def instances(self) -> list[Instance]:
+        shards = [instance for instances in self.shard_instances for instance in instances]
+        return [self.coordinator_instance, *shards, *self.worker_instances, *self.replica_instances]
 
     def start(self, resume: ResumeSpec | None = None) -> None:
         """Start the job, as `trilith train --cluster` does. The coordinator starts the other processes."""
         self._resume = resume
-        self.coordinator_seat = Seat(self, "coordinator", self._run_coordinator)
-        self.coordinator_seat.start()
+        self.coordinator_instance = Instance(self, "coordinator", self._run_coordinator)
+        self.coordinator_instance.start()
 
     def shut_down(self) -> None:
         """Kill all processes. Only the store remains."""
-        for seat in self.seats:
-            seat.is_retired = True
+        for instance in self.instances:
+            instance.is_retired = True
         for process in self.processes:
             self.scheduler.kill(process)
-        self.shard_seats, self.worker_seats, self.replica_seats = [], [], []
+        self.shard_instances, self.worker_instances, self.replica_instances = [], [], []
         self._is_running = self.is_ending = False
 
     def in_coordinator(self, name: str, do: Callable[[], object]) -> Future:
         """Run a function in the coordinator's process. The future fails with JobBusyError if the process dies."""
-        future, process = Future(), self.coordinator_seat.running
+        future, process = Future(), self.coordinator_instance.running
         assert process is not None
         assert process.is_alive
 
@@ -195,19 +197,19 @@ class Cluster:
         self.scheduler.spawn(name, run, process)
         return future
 
-    def add_shards(self, shards: int) -> list[Seat]:
+    def add_shards(self, shards: int) -> list[Instance]:
         """Have seats for this many shards. Returns the new ones."""
-        before = len(self.shard_seats)
-        self.shard_seats += [
+        before = len(self.shard_instances)
+        self.shard_instances += [
             [
-                Seat(self, f"shard-{shard}.{number}", self._run_shard)
+                Instance(self, f"shard-{shard}.{number}", self._run_shard)
                 for number in range(1 + self.setup.standbys)
             ]
             for shard in range(before, shards)
         ]
-        added = [seat for seats in self.shard_seats[before:] for seat in seats]
-        for seat in added:
-            seat.start()
+        added = [instance for instances in self.shard_instances[before:] for instance in instances]
+        for instance in added:
+            instance.start()
         return added
 
     def new_coordinator(
@@ -218,26 +220,26 @@ class Cluster:
             replace(self.plan, **plan_changes),
             Fleet(self),
             clock=self.scheduler,
-            say=self._say,
-            go_on_from=self._resume,
+            notify=self._notify,
+            resume_from=self._resume,
             successor=successor,
             is_replaced=not self.setup.is_local,
             is_current=is_current,
         )
 
-    def _run_coordinator(self, seat: Seat) -> None:
+    def _run_coordinator(self, instance: Instance) -> None:
         """Start the job or take it over, and retry until that succeeds."""
         scheduler, own = self.scheduler, self.scheduler.current.process
         successor, shards = self._is_running, self.plan.shards
-        while seat.running is own:
+        while instance.running is own:
             try:
                 coordinator = self.new_coordinator(
-                    successor=successor, is_current=lambda: seat.running is own, shards=shards
+                    successor=successor, is_current=lambda: instance.running is own, shards=shards
                 )
             except SpecError:
                 # Shards at different positions cannot be resharded. Start with as many as there are, as the error advises.
                 with scheduler.atomic():
-                    stored = Catalog(self.store).newest_whole()
+                    stored = CheckpointCatalog(self.store).newest_intact()
                 if stored is None or stored.aligned or len(stored.shards) == len(shards):
                     raise
                 shards = self.plan.shard_specs(len(stored.shards))
@@ -248,34 +250,34 @@ class Cluster:
                 continue
             self._start_members()
             coordinator.start()
-            if seat.running is own:
+            if instance.running is own:
                 self.target = JobTarget(coordinator)
-            seat.fill(coordinator, own.name)
+            instance.fill(coordinator, own.name)
             return
 
     def _start_members(self) -> None:
         if self._is_running:
             return
         self._is_running = True
-        self.worker_seats = [
-            Seat(self, f"worker-{number}", partial(self._run_worker, number))
+        self.worker_instances = [
+            Instance(self, f"worker-{number}", partial(self._run_worker, number))
             for number in range(self.setup.workers)
         ]
-        self.replica_seats = [
-            Seat(self, f"replica-{number}", partial(self._run_replica, number))
+        self.replica_instances = [
+            Instance(self, f"replica-{number}", partial(self._run_replica, number))
             for number in range(self.setup.replicas)
         ]
-        for seat in (*self.worker_seats, *self.replica_seats):
-            seat.start()
+        for instance in (*self.worker_instances, *self.replica_instances):
+            instance.start()
 
-    def _run_shard(self, seat: Seat) -> None:
+    def _run_shard(self, instance: Instance) -> None:
         process = self.scheduler.current.process
         server = ShardServer(
-            seat.name,
+            instance.name,
             open_store=lambda: self.store,
             connect=partial(ShardClient, self),
             clock=self.scheduler,
-            node=f"node of {seat.name}",
+            node=f"node of {instance.name}",
             limits=ShardServerLimits(log_blocks=self.setup.log_blocks),
             prepare=lambda _: None,
         )
@@ -283,9 +285,9 @@ class Cluster:
         self.servers[server.address] = process, server
         if not self.setup.is_local:
             UnattendedEpochs(server, self.setup.sync_interval_s)
-        seat.fill(server, server.process)
+        instance.fill(server, server.process)
 
-    def _run_worker(self, number: int, seat: Seat) -> None:
+    def _run_worker(self, number: int, instance: Instance) -> None:
         loop = make_worker(
             self.plan,
             number,
@@ -294,15 +296,15 @@ class Cluster:
             connect=self._connect,
             coordination=CoordinatorClient(self),
             clock=self.scheduler,
-            node=f"node of {seat.name}",
+            node=f"node of {instance.name}",
             open_stream=partial(self.stream.open, self.plan),
         )
-        seat.fill(loop, loop.identity.process)
+        instance.fill(loop, loop.identity.process)
         loop.run(Event())
-        if seat.program is loop:
-            seat.announce(None)
+        if instance.program is loop:
+            instance.announce(None)
 
-    def _run_replica(self, number: int, seat: Seat) -> None:
+    def _run_replica(self, number: int, instance: Instance) -> None:
         replica = make_replica(
             self.plan,
             number,
@@ -311,15 +313,15 @@ class Cluster:
             store=self.store,
             checkpoints=self.store,
             clock=self.scheduler,
-            node=f"node of {seat.name}",
+            node=f"node of {instance.name}",
         )
         replica.start()
-        seat.fill(replica, replica.process)
+        instance.fill(replica, replica.process)
 
     def _connect(self, leader: Leader, shards: int) -> ShardClient:
         return ShardClient(self, leader.address, leader.shard, shards, leader.generation)
 
-    def _say(self, message: str) -> None:
+    def _notify(self, message: str) -> None:
         self.messages.append(message)
         self.scheduler.log(message)
 
@@ -335,38 +337,38 @@ class Fleet:
         self.replicas = cluster.setup.replicas
         self.stops_at_checkpoints = cluster.setup.is_local
 
-    def seats(self, shard: int) -> list[Seat]:
-        seats = self._cluster.shard_seats
-        return seats[shard] if shard < len(seats) else []
+    def instances(self, shard: int) -> list[Instance]:
+        instances = self._cluster.shard_instances
+        return instances[shard] if shard < len(instances) else []
 
-    def room_for(self, shards: int) -> str:
+    def capacity_for(self, shards: int) -> str:
         return f"there is room for {shards} shards"
 
-    def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
+    def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         del deadline_s
         cluster = self._cluster
-        asked.goes_on()
-        while shards > len(cluster.shard_seats) and not cluster.has_room:
-            asked.waits_for("room", "free: nothing")
+        requested.goes_on()
+        while shards > len(cluster.shard_instances) and not cluster.has_room:
+            requested.waits_for("room", "free: nothing")
             cluster.scheduler.sleep(_POLL_S)
         if self._is_current:
             added = cluster.add_shards(shards)
-            cluster.changed.wait_for(lambda: all(seat.process for seat in added), _RETRY_S)
+            cluster.changed.wait_for(lambda: all(instance.process for instance in added), _RETRY_S)
 
     def retire(self, shards: int) -> None:
         if self._is_current:
-            gone = self._cluster.shard_seats[shards:]
-            del self._cluster.shard_seats[shards:]
-            for seat in (seat for seats in gone for seat in seats):
-                seat.is_retired = True
-                seat.kill()
+            gone = self._cluster.shard_instances[shards:]
+            del self._cluster.shard_instances[shards:]
+            for instance in (instance for instances in gone for instance in instances):
+                instance.is_retired = True
+                instance.kill()
 
     def let_go(self) -> None:
         if self._is_current:
             self._cluster.is_ending = True
 
     def worker_process(self, worker: int) -> str | None:
-        return self._cluster.worker_seats[worker].process
+        return self._cluster.worker_instances[worker].process
 
     def run_store_tasks(
         self, location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None
@@ -384,14 +386,18 @@ class Fleet:
         return run_in_place(location, tasks, on_written)
 
     def absent(self) -> dict[str, str]:
-        return {seat.name: "killed" for seat in self._cluster.seats if seat.process is None}
+        return {
+            instance.name: "killed"
+            for instance in self._cluster.instances
+            if instance.process is None
+        }
 
     def nudge(self) -> None:
         cluster = self._cluster
         if cluster.setup.is_local:
-            for seat in (*cluster.worker_seats, *cluster.replica_seats):
-                if seat.program is not None:
-                    seat.program.nudge()
+            for instance in (*cluster.worker_instances, *cluster.replica_instances):
+                if instance.program is not None:
+                    instance.program.nudge()
 
     def wait_for_change(self, timeout_s: float) -> bool:
         cluster = self._cluster
@@ -401,7 +407,7 @@ class Fleet:
 
     @property
     def _is_current(self) -> bool:
-        return self._cluster.coordinator_seat.running is self._process
+        return self._cluster.coordinator_instance.running is self._process
 
 
 class _NoServer:
@@ -428,9 +434,9 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
     with simulation(seed) as scheduler, pytest.MonkeyPatch.context() as patch:
         cluster = Cluster(scheduler, setup)
         policy = partial(
-            UpkeepPolicy, prune_checkpoints=setup.prune_after_checkpoints, in_place_bytes=0
+            MaintenancePolicy, prune_checkpoints=setup.prune_after_checkpoints, in_place_bytes=0
         )
         patch.setattr(checkpoint_store, "open_location", lambda _: cluster.store)
-        patch.setattr(checkpoint_store, "UpkeepPolicy", policy)
-        patch.setattr(replica_process, "start_near", _NoServer)
+        patch.setattr(checkpoint_store, "MaintenancePolicy", policy)
+        patch.setattr(replica_process, "start_with_port_fallback", _NoServer)
         yield cluster

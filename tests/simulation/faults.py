@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Callable, Sequence
 
-    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.scheduler import Process
 
 # Most bugs need a fault within a short step of a protocol. So half of the faults wait for one of these calls or writes.
@@ -36,7 +36,7 @@ class Faults:
         self._scheduler = cluster.scheduler
         self._random = cluster.scheduler.random
         self._active = 0
-        self._busy: list[Seat] = []
+        self._busy: list[Instance] = []
         self._awaited: list[tuple[str, bool, Future]] = []
         cluster.network.observers.append(self._on_call)
         cluster.store.observers.append(self._on_file)
@@ -91,26 +91,26 @@ class Faults:
                 step.finish(self._scheduler.current.process)
 
     def _kill(self, involved: Process | None) -> None:
-        def fault(seat: Seat, _: Process) -> None:
-            seat.kill(is_noticed=False)
+        def fault(instance: Instance, _: Process) -> None:
+            instance.kill(is_noticed=False)
             self._scheduler.sleep(_NOTICE_S * self._random.random() ** 2)
-            self._restart(seat)
+            self._restart(instance)
 
         self._on_process("kill", involved, fault)
 
     def _hang(self, involved: Process | None) -> None:
-        def fault(seat: Seat, process: Process) -> None:
+        def fault(instance: Instance, process: Process) -> None:
             self._scheduler.suspend(process)
             self._outage()
             if self._random.random() < 0.3:  # the fleet gives up on it
-                seat.kill()
-                self._restart(seat)
+                instance.kill()
+                self._restart(instance)
             self._scheduler.resume(process)
 
         self._on_process("hang", involved, fault)
 
     def _isolate(self, involved: Process | None) -> None:
-        def fault(_: Seat, process: Process) -> None:
+        def fault(_: Instance, process: Process) -> None:
             self._cluster.network.isolated.append(process)
             self._outage()
             self._cluster.network.isolated.remove(process)
@@ -120,9 +120,9 @@ class Faults:
     def _replace_alive(self, involved: Process | None) -> None:
         """Replace a process that only seems dead. It then runs beside its successor for a while."""
 
-        def fault(seat: Seat, process: Process) -> None:
+        def fault(instance: Instance, process: Process) -> None:
             self._scheduler.suspend(process)
-            self._restart(seat)
+            self._restart(instance)
             self._scheduler.sleep(_RESTART_S * 2 * self._random.random())
             self._scheduler.log(f"fault: {process.name} runs again")
             self._scheduler.resume(process)
@@ -148,7 +148,7 @@ class Faults:
 
     def _meanwhile(self, kind: str, target: object, **settings: float) -> None:
         """Change some settings for the length of an outage."""
-        self._note(kind)
+        self._record(kind)
         for name, value in settings.items():
             setattr(target, name, value)
         self._outage()
@@ -157,38 +157,44 @@ class Faults:
         self._scheduler.log(f"fault: {kind} ends")
 
     def _on_process(
-        self, kind: str, involved: Process | None, fault: Callable[[Seat, Process], None]
+        self, kind: str, involved: Process | None, fault: Callable[[Instance, Process], None]
     ) -> None:
         """Apply a fault to the process of a protocol step, to the coordinator, to a worker, or to any process."""
         cluster = self._cluster
         free = [
-            seat
-            for seat in cluster.seats
-            if seat.running is not None and seat.running.is_alive and seat not in self._busy
+            instance
+            for instance in cluster.instances
+            if instance.running is not None
+            and instance.running.is_alive
+            and instance not in self._busy
         ]
-        worker = self._random.choice(cluster.worker_seats).running if cluster.worker_seats else None
-        preferred = self._random.choice(
-            [*[involved] * 3, None, worker, cluster.coordinator_seat.running]
+        worker = (
+            self._random.choice(cluster.worker_instances).running
+            if cluster.worker_instances
+            else None
         )
-        chosen = [seat for seat in free if seat.running is preferred] or free
+        preferred = self._random.choice(
+            [*[involved] * 3, None, worker, cluster.coordinator_instance.running]
+        )
+        chosen = [instance for instance in free if instance.running is preferred] or free
         if not chosen:
             return
-        seat = self._random.choice(chosen)
-        assert seat.running is not None
-        self._note(kind, seat.running.name)
-        self._busy.append(seat)
-        fault(seat, seat.running)
-        self._busy.remove(seat)
+        instance = self._random.choice(chosen)
+        assert instance.running is not None
+        self._record(kind, instance.running.name)
+        self._busy.append(instance)
+        fault(instance, instance.running)
+        self._busy.remove(instance)
 
-    def _restart(self, seat: Seat) -> None:
-        seat.announce(None)
+    def _restart(self, instance: Instance) -> None:
+        instance.announce(None)
         self._scheduler.sleep(_RESTART_S * self._random.random() ** 2)
         if not self._cluster.is_ending:
-            seat.start()
+            instance.start()
 
     def _outage(self) -> None:
         self._scheduler.sleep(_LONGEST_OUTAGE_S * self._random.random() ** 3 + 0.2)
 
-    def _note(self, kind: str, victim: str = "") -> None:
+    def _record(self, kind: str, victim: str = "") -> None:
         self.counts[kind] += 1
         self._scheduler.log(f"fault: {kind} {victim}".rstrip())

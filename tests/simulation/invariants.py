@@ -15,7 +15,7 @@ from trilith.base.errors import StoreError
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.leaders import Leaders
 from trilith.ps.server.concurrent_shard import ConcurrentShard
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import MANIFESTS
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from tests.simulation.cluster import Cluster
     from tests.simulation.scheduler import Process
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.ps.block.block import Cursor
     from trilith.ps.messages import Push
     from trilith.ps.store.manifest import Manifest, Skips
@@ -62,7 +62,7 @@ class Checker:
         self._fences: dict[tuple[ConcurrentShard, str], int] = {}
         self._furthest: Counter[str] = Counter()
         # The latest barrier that all workers have reached: its job, its number, and the processes of those workers.
-        self._barrier: tuple[Job, int | None, list[Process | None]] | None = None
+        self._barrier: tuple[CoordinatorContext, int | None, list[Process | None]] | None = None
         cluster.store.observers.append(self._on_file)
 
     def check_checkpoint(self, manifest: Manifest) -> None:
@@ -87,7 +87,7 @@ class Checker:
     def check_retained(self) -> None:
         """Check that pruning left all files of the checkpoints and snapshots that the store lists."""
         with self._scheduler.atomic():
-            listed = Catalog(self._cluster.store).checkpoints()
+            listed = CheckpointCatalog(self._cluster.store).checkpoints()
         for one in listed:
             if one.missing_files and (one.pinned_by or one.at not in self._late):
                 self._scheduler.fail(RESTORES, f"checkpoint {one.at} lacks files")
@@ -105,11 +105,11 @@ class Checker:
         expected = expected_counts(lengths, skips)
         fids = list(expected_counts(lengths, {}))
         wanted = [expected.get(fid, 0) for fid in fids]
-        for seat in self._cluster.replica_seats:
-            if seat.program is None or not seat.program.replica.ready:
+        for instance in self._cluster.replica_instances:
+            if instance.program is None or not instance.program.replica.ready:
                 return False
             with self._scheduler.atomic():
-                weights = seat.program.replica.read({TABLE: np.array(fids, dtype=np.uint64)})
+                weights = instance.program.replica.read({TABLE: np.array(fids, dtype=np.uint64)})
             if weights.rows[TABLE][:, 0].tolist() != wanted:
                 return False
         return True
@@ -152,8 +152,12 @@ class Checker:
             key = shard, partition
             self._fences[key] = max(generation, self._fences.get(key, 0))
 
-    def on_barrier(self, job: Job, number: int, *_: object) -> None:
-        workers = [seat.running for seat in self._cluster.worker_seats if seat.process is not None]
+    def on_barrier(self, job: CoordinatorContext, number: int, *_: object) -> None:
+        workers = [
+            instance.running
+            for instance in self._cluster.worker_instances
+            if instance.process is not None
+        ]
         self._barrier = job, number, workers
 
     def on_send(self, _: ShardClient, push: Push) -> None:

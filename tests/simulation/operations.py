@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.invariants import BARRIER, DURABLE
 from trilith.base.errors import PsError
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, MANIFESTS
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Operator:
         """Check that the store still has the effects of the completed operations."""
         scheduler, newest = self._scheduler, self._checker.newest
         with scheduler.atomic():
-            pinned = Catalog(self._cluster.store).survey().pins
+            pinned = CheckpointCatalog(self._cluster.store).survey().pins
         for name in self._snapshots:
             if name not in pinned:
                 scheduler.fail(DURABLE, f"snapshot {name} is gone")
@@ -102,7 +102,7 @@ class Operator:
         target.create_snapshot(name)
         self._snapshots.append(name)
         with self._scheduler.atomic():
-            catalog = Catalog(self._cluster.store)
+            catalog = CheckpointCatalog(self._cluster.store)
             manifest = catalog.read(catalog.find(name))
         if not manifest.aligned:
             self._scheduler.fail(BARRIER, f"the shards of snapshot {name} differ")

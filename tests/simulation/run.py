@@ -177,7 +177,7 @@ class _Run:
 
     def _is_finished(self) -> bool:
         coordinator = self._cluster.coordinator
-        if coordinator is None or self._cluster.coordinator_seat.running.is_suspended:
+        if coordinator is None or self._cluster.coordinator_instance.running.is_suspended:
             return False
         finished = self._cluster.in_coordinator("look", lambda: coordinator.is_finished)
         try:

@@ -79,7 +79,7 @@ class Stream:
         self,
         plan: Plan,
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
@@ -88,7 +88,7 @@ class Stream:
         """Open the stream with the product's reader, slowed to this stream's pace."""
         clock = self._scheduler
         for number, batches in open_stream(
-            plan, clock, partitions, standings, skips, only_uneven, is_over, windows
+            plan, clock, partitions, states, skips, only_uneven, is_over, windows
         ):
             yield number, self._paced(batches, is_over)
 

@@ -11,16 +11,16 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
-from tests.e2e.pages import check_self_contained
+from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.cluster.progress import RunProgress
 from trilith.model.batch import Batch
 from trilith.tools.demo.comparison import Comparison
 from trilith.tools.demo.page import demo_page
-from trilith.tools.demo.run import Seen
-from trilith.tools.demo.site import Taste
-from trilith.tools.demo.summary import summarise
+from trilith.tools.demo.run import DemoResult
+from trilith.tools.demo.site import ClickModel
+from trilith.tools.demo.summary import summarize
 from trilith.tools.report import render_page
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stream.micro_batch import MicroBatch
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["browser"]
 
-TASTE = Taste()
+TASTE = ClickModel()
 # The keys that scripts rely on.
 KEYS = {
     "examples",
@@ -151,10 +151,10 @@ def test_a_run_that_saw_nothing_still_has_a_report(seconds: int) -> None:
     final = RunProgress(
         *(float(seconds), 0, None, 0, None, None, None, None, None, None, 0, 0, 0, 1, None, None)
     )
-    seen = Seen(
+    seen = DemoResult(
         ProgressiveMetrics(), final, (final,) * seconds, Comparison(ManualClock(), TASTE), (), {}, 2
     )
-    summary = summarise(seen)
+    summary = summarize(seen)
     assert summary.keys() >= KEYS
     assert summary["auc"] is None
     check_self_contained(render_page(demo_page(seen, summary, "nowhere")))

@@ -104,9 +104,9 @@ def write_log(file: Path, requests: int) -> tuple[float, float]:
                 item = slate.candidates[place]
                 clicked = int(rng.uniform() < rates[item])
                 clicks += clicked
-                told = [slate.propensities[place], int(slate.greedy[place])]
+                reported = [slate.propensities[place], int(slate.greedy[place])]
                 scores = [1 / (1 + np.exp(-logits[item])), slate.greedy_scores[place]]
-                rows.writerow([f"r{request}", place, item, clicked, *told, *scores])
+                rows.writerow([f"r{request}", place, item, clicked, *reported, *scores])
         rows.writerow(["plain", 0, 1, 1, 1.0, "", 0.5, ""])
     return clicks / requests, float(rates[1] + rates[2])
 

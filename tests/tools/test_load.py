@@ -14,13 +14,14 @@ from tests.e2e.jobs import job_text
 from tests.e2e.serving import serving
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cli.app import app
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import NoReplicaError
 from trilith.tools.load.open_loop import OK, UNSENT, LoadSettings, OpenLoop, Recording, due_times
 from trilith.tools.load.ramp import best, ramp
 from trilith.tools.load.request_log import read_requests
-from trilith.tools.load.summary import summarise
+from trilith.tools.load.summary import summarize
 from trilith.tools.load.synthetic import SyntheticRequests
 
 if TYPE_CHECKING:
@@ -61,8 +62,8 @@ def test_what_could_not_be_sent_in_time_has_failed() -> None:
         raise NoReplicaError("gone") if number else AssertionError
 
     loop = OpenLoop(ask, np.zeros(3), callers=1, deadline_s=-1.0, clock=SystemClock())
-    found = summarise(loop.run(threading.Event()))
-    assert (found.failed, found.answered) == ({UNSENT: 3}, 0)
+    found = summarize(loop.run(threading.Event()))
+    assert (found.failed, found.responded) == ({UNSENT: 3}, 0)
 
 
 @pytest.mark.parametrize("arrivals", ["poisson", "even"])
@@ -130,7 +131,7 @@ def load(*words: object) -> Result:
 
 
 @pytest.mark.system
-def test_a_load_ends_with_its_figures_and_a_report(target: str, tmp_path: Path) -> None:
+def test_a_load_ends_with_its_metrics_and_a_report(target: str, tmp_path: Path) -> None:
     page = tmp_path / "load.html"
     result = load(target, "--rate", 100, "-d", "300ms", "--deadline", "60s", "--report", page, "--json")  # fmt: skip
     assert result.exit_code == 0, result.output
@@ -142,7 +143,7 @@ def test_a_load_ends_with_its_figures_and_a_report(target: str, tmp_path: Path) 
 
 
 @pytest.mark.system
-def test_a_load_that_cannot_be_asked_is_refused_before_it_begins(
+def test_a_load_that_cannot_be_asked_is_rejected_before_it_begins(
     target: str, tmp_path: Path
 ) -> None:
     log = tmp_path / "log.jsonl"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.browser import LEAST_INK, browser, ink, opened
-from tests.e2e.pages import check_self_contained, spec
+from tests.e2e.slates import check_self_contained, spec
 from trilith.cluster.verdict import Verdict
 from trilith.tools.report import (
     Band,

@@ -51,8 +51,8 @@ def predictor(job):
 
 def predicted(predictor, *items):
     """Return Predict's probabilities for one slate of user 1."""
-    asked = query(predictor, {"user": 1, "age": 3}, [{"item": item} for item in items])
-    return predictor.predict(asked).probabilities.tolist()
+    requested = query(predictor, {"user": 1, "age": 3}, [{"item": item} for item in items])
+    return predictor.predict(requested).probabilities.tolist()
 
 
 def scored(job, folder, lines, *options):
@@ -150,13 +150,13 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
 def test_an_item_is_explained_within_its_slate(job, predictor, monkeypatch) -> None:
     monkeypatch.setattr(SystemClock, "now_us", lambda _: FIRST_S * 1_000_000)
     server = start_server(predictor, SystemClock(), stored(job).plan.serve)
-    asked = ("explain", job, "--json", "-x", "user=1,age=3", "-c", "item=i1")
+    requested = ("explain", job, "--json", "-x", "user=1,age=3", "-c", "item=i1")
     beside = ("--beside", "item=i2", "--beside", "item=i3")
     try:
         results = [
-            run(*asked),
-            run(*asked, *beside),
-            run(*asked, *beside, "--target", server.target),
+            run(*requested),
+            run(*requested, *beside),
+            run(*requested, *beside, "--target", server.target),
         ]
     finally:
         server.stop()

@@ -15,11 +15,11 @@ from typer.testing import CliRunner
 
 from tests.cluster.run_progress import progress_at
 from tests.e2e.jobs import write_job
-from tests.e2e.pages import check_self_contained, spec
+from tests.e2e.slates import check_self_contained, spec
 from trilith.cli.app import app
 from trilith.tools.report import RunHistory
 from trilith.tools.report.run import course
-from trilith.worker.metrics.summary import WindowSummary, summarise
+from trilith.worker.metrics.summary import WindowSummary, summarize
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -71,13 +71,13 @@ def tile(html: str, name: str) -> tuple[str, str]:
     return found[1], found[2]
 
 
-def test_the_report_has_the_figures_of_the_stream(tmp_path: Path) -> None:
+def test_the_report_has_the_metrics_of_the_stream(tmp_path: Path) -> None:
     records = write_clicks(tmp_path)
-    report, figures = tmp_path / "deep/report.html", tmp_path / "figures.json"
-    result = train(tmp_path, "--report", str(report), "--json", str(figures))
+    report, metrics = tmp_path / "deep/report.html", tmp_path / "figures.json"
+    result = train(tmp_path, "--report", str(report), "--json", str(metrics))
     assert result.exit_code == 0, result.output
     assert result.output.splitlines()[-1] == f"report: {report}"
-    html, found = report.read_text(encoding="utf-8"), json.loads(figures.read_text())
+    html, found = report.read_text(encoding="utf-8"), json.loads(metrics.read_text())
     check_self_contained(html)
     assert len(html) < 200_000
 
@@ -92,12 +92,12 @@ def test_the_report_has_the_figures_of_the_stream(tmp_path: Path) -> None:
     assert found["verdict"] in html
     assert found["verdict"] in result.output
 
-    noon_s, guessing = spec(html)["data"][0]
+    noon_s, baseline = spec(html)["data"][0]
     for day, window in enumerate(found["windows"]):
         of_day = [clicked for at, _, clicked in records if at == day]
         assert window["examples"] == len(of_day)
         assert window["base_rate_log_loss"] == pytest.approx(entropy(of_day), rel=1e-9)
-        assert guessing[day] == pytest.approx(entropy(of_day), rel=1e-5)
+        assert baseline[day] == pytest.approx(entropy(of_day), rel=1e-5)
         assert datetime.fromtimestamp(noon_s[day], UTC) == datetime(
             2026, 3, day + 1, 12, tzinfo=UTC
         )
@@ -114,11 +114,11 @@ def test_the_frozen_model_is_compared_and_changes_no_byte(tmp_path: Path) -> Non
     found = []
     for frozen in (None, "3h"):
         learning = {"batch_size": 32, "metrics": {"window": "1d", "frozen": frozen}}
-        report, figures = tmp_path / "report.html", tmp_path / "figures.json"
-        options = ("--digest", "--report", str(report), "--json", str(figures))
+        report, metrics = tmp_path / "report.html", tmp_path / "figures.json"
+        options = ("--digest", "--report", str(report), "--json", str(metrics))
         result = train(tmp_path, *options, train=learning)
         assert result.exit_code == 0, result.output
-        found.append(json.loads(figures.read_text()))
+        found.append(json.loads(metrics.read_text()))
     without, compared = found
     assert without["freshness"] is None
     assert without["digest"] == compared["digest"]
@@ -180,7 +180,7 @@ def test_the_course_has_points_that_hold_enough_examples() -> None:
     sizes = np.random.default_rng(3).integers(1, 400, 3_000)
     windows = [
         WindowSummary(
-            at * 60, at * 60 + 60, True, summarise(int(n), int(n) // 2, n * 0.5, n, None, None)
+            at * 60, at * 60 + 60, True, summarize(int(n), int(n) // 2, n * 0.5, n, None, None)
         )
         for at, n in enumerate(sizes)
     ]
@@ -193,7 +193,7 @@ def test_the_course_has_points_that_hold_enough_examples() -> None:
 def test_the_history_of_a_long_run_stays_short_and_even() -> None:
     history = RunHistory()
     for second in range(100_000):
-        history.note(progress_at(float(second)))
+        history.record(progress_at(float(second)))
     times = [look.elapsed_s for look in history.looks]
     assert 300 <= len(times) <= 600
     assert len({after - before for before, after in pairwise(times)}) == 1

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from tests.worker.elsewhere import PATIENCE_S
+from tests.worker.elsewhere import TIMEOUT_S
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
@@ -59,18 +59,18 @@ class Command:
         self.heard = threading.Condition()
         # By worker: the orders it had when it gave its last report, and those it was given then.
         self.by: dict[int, DesiredWorkerState | None] = {}
-        self.told: dict[int, DesiredWorkerState] = {}
+        self.reported: dict[int, DesiredWorkerState] = {}
 
     def worker_heartbeat(self, report: WorkerHeartbeat) -> DesiredWorkerState:
         with self.heard:
             if report.worker in self.silent:
                 raise JobBusyError("nobody there")
-            self.members.note(report)
+            self.members.record(report)
             self.reports[report.worker] = report
-            self.by[report.worker] = self.told.get(report.worker)
-            self.told[report.worker] = self._desired(report.worker)
+            self.by[report.worker] = self.reported.get(report.worker)
+            self.reported[report.worker] = self._desired(report.worker)
             self.heard.notify_all()
-            return self.told[report.worker]
+            return self.reported[report.worker]
 
     def replica_heartbeat(self, report: ReplicaHeartbeat) -> DesiredReplicaState:
         raise NotImplementedError
@@ -108,7 +108,7 @@ class Command:
             )
 
         with self.heard:
-            assert self.heard.wait_for(holds, PATIENCE_S), self.reports
+            assert self.heard.wait_for(holds, TIMEOUT_S), self.reports
 
     def wait_for_phase(self, phase: str, *workers: int) -> None:
         self.wait(
@@ -139,7 +139,7 @@ def opened(
 
     def open_stream(
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
@@ -156,7 +156,7 @@ def opened(
                 pass_number=number,
             )
             names = [name_in_pass(one, number) for one in partitions]
-            stream = reader.read(names, standings, only_uneven=only_uneven)
+            stream = reader.read(names, states, only_uneven=only_uneven)
             left = drop_skipped(stream, skips_in_pass(skips, number))
             yield number, prepare(left, examples, SystemClock(), unique=unique)
 
@@ -213,7 +213,7 @@ def working(command: Command, *loops: WorkerLoop) -> Iterator[None]:
     finally:
         stop.set()
         for thread in threads:
-            thread.join(PATIENCE_S)
+            thread.join(TIMEOUT_S)
         command.shards.close()
     assert not errors
     assert not any(thread.is_alive() for thread in threads)

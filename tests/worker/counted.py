@@ -17,7 +17,8 @@ from tests.worker.streams import ListSource, order_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.events import EventChunk
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.job.stream import open_stream
 from trilith.model.features.statistics import Statistics
 from trilith.ps.shard import Shard

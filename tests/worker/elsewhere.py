@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block
-    from trilith.ps.handle import Pending
+    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.shard import ShardSpec
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Process:
@@ -102,13 +102,13 @@ class Connection:
     def push(self, push: Push) -> PushReceipt:
         return self.begin_push(push).result()
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pending[Pulled]:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         def pull(shard: Shard) -> Pulled:
             return Pulled(shard.pull(fids), shard.pull_dense() if dense else {})
 
         return self._begin(self._pulling, lambda: self.process.call(pull))
 
-    def begin_push(self, push: Push) -> Pending[PushReceipt]:
+    def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         if self._stream.broken is not None:
             self._stream = _Stream()
         stream = self._stream
@@ -135,7 +135,7 @@ class Connection:
         self._pushing.shutdown(wait=False)
         self._pulling.shutdown(wait=False)
 
-    def _begin(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> Pending[T]:
+    def _begin(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> PendingCall[T]:
         if self.is_closed:
             raise ShardUnavailableError(self.process.leader.address, "closed")
         return pool.submit(call)
@@ -178,7 +178,7 @@ class Shards:
                 return connection
         raise AssertionError(leader)
 
-    def wait_for_pushes(self, number: int, timeout_s: float = PATIENCE_S) -> bool:
+    def wait_for_pushes(self, number: int, timeout_s: float = TIMEOUT_S) -> bool:
         """Until so many more have come, wherever they came to."""
         with self.pushed:
             target = self.applied + number

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from trilith.worker.learners import Learner
     from trilith.worker.ledger import BatchObserver, Ledger
     from trilith.worker.state import WorkerState
-    from trilith.worker.step import Learned
+    from trilith.worker.step import BatchResult
 
 FEATURES = FeatureSpec(
     (
@@ -137,7 +137,7 @@ def ready(one: Prepared, layout: FeatureLayout = FEATURES.layout) -> Ready:
     return Ready(one, LookupBuilder(layout.tables).build(one.batch))
 
 
-def learn(learner: Learner, one: Prepared, layout: FeatureLayout = FEATURES.layout) -> Learned:
+def learn(learner: Learner, one: Prepared, layout: FeatureLayout = FEATURES.layout) -> BatchResult:
     """Learn one batch to its end; what became of it."""
     learner.offer(ready(one, layout))
     learner.advance()

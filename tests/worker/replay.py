@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from tests.ps.tally_reference import Event, Events
+from tests.ps.counter_reference import Event, Events
 from trilith.model.features.statistic import VIEW
 from trilith.model.features.statistics import ALL_SLOT, PAIR_SLOT
 from trilith.model.fids import fid
 from trilith.model.kernels.fids import cross_fids
-from trilith.ps.kernels.tallies import TICK_S
+from trilith.ps.kernels.counters import TICK_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from trilith.base.arrays import F32, U32
-    from trilith.model.features.statistic import Counted, Statistic
+    from trilith.model.features.statistic import CounterKey, Statistic
     from trilith.model.features.statistics import Statistics
 
 AFTER_SLOT = 65_535
@@ -95,7 +95,7 @@ class Replay:
             for one in {ALL, *ids.values()} - {0}:
                 self.known[one].events.append(event)
 
-    def _ids(self, example: Example, tick: int) -> dict[Counted, int]:
+    def _ids(self, example: Example, tick: int) -> dict[CounterKey, int]:
         """The fid of each counted thing; 0: it has none."""
         found = {}
         for counted in self.statistics.counted:
@@ -114,7 +114,7 @@ class Replay:
         name = after[0].of[1]
         return fid(self.slots[name], example.ids[name]) & IDENTITY
 
-    def _measure(self, one: Statistic, ids: dict[Counted, int], tick: int) -> float:
+    def _measure(self, one: Statistic, ids: dict[CounterKey, int], tick: int) -> float:
         events = self.known[ids[one.of]] if one.of.of else self.known[ALL]
         if one.of.of and ids[one.of] == 0:
             events = Events(self.statistics.rule)

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import EventChunk, Rejected
+from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
@@ -68,7 +68,11 @@ class ListSource:
             Span(partition, begin, end),
             np.array(good, np.int64),
             pa.RecordBatch.from_pydict(columns),
-            [Rejected(partition, i, "bad", str(i)) for i in range(begin, end) if i in self.bad],
+            [
+                RejectedRecord(partition, i, "bad", str(i))
+                for i in range(begin, end)
+                if i in self.bad
+            ],
         )
 
 
@@ -113,16 +117,19 @@ def consistent(chunk: EventChunk) -> None:
 def whole(batch: MicroBatch) -> None:
     """Every place is a row, a misfit or skipped, in order, and knows where it came from."""
     rows = batch.places.tolist()
-    misfits = [misfit.place for misfit in batch.misfits]
+    invalid_records = [invalid_record.place for invalid_record in batch.invalid_records]
     assert rows == sorted(set(rows))
-    assert misfits == sorted(set(misfits))
-    assert not set(rows) & set(misfits)
-    assert set(rows + misfits) <= set(range(batch.begin, batch.end))
-    assert len(rows) + len(misfits) + batch.skipped == batch.end - batch.begin
+    assert invalid_records == sorted(set(invalid_records))
+    assert not set(rows) & set(invalid_records)
+    assert set(rows + invalid_records) <= set(range(batch.begin, batch.end))
+    assert len(rows) + len(invalid_records) + batch.skipped == batch.end - batch.begin
     assert batch.columns.num_rows == len(batch.event_ts_us) == len(rows)
     assert sum(span.end - span.begin for span in batch.spans) == batch.end - batch.begin
-    for misfit in batch.misfits:
-        assert batch.source_of(misfit.place) == (misfit.record.partition, misfit.record.offset)
+    for invalid_record in batch.invalid_records:
+        assert batch.source_of(invalid_record.place) == (
+            invalid_record.record.partition,
+            invalid_record.record.offset,
+        )
 
 
 def order_of(batches: Iterable[MicroBatch]) -> list[tuple[str, int]]:

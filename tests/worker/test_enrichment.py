@@ -7,7 +7,8 @@ import pyarrow as pa
 import pytest
 
 from tests.e2e.jobs import job_text
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.model.features.enricher import Examples
 from trilith.ps.shard import Shard
 

@@ -76,7 +76,7 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
     frozen.begin([shard])
     bases: dict[int, Block] = {}
-    asked, end = 0, 12_800
+    requested, end = 0, 12_800
     for begin in range(0, end, STEP):
         [one] = prepared(records(begin, begin + STEP))
         learn(learner, one)
@@ -84,7 +84,7 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
         bases[begin + STEP - 1] = shard.export(0)  # one record a second
         if found is None:
             continue
-        asked += len(found.rows)
+        requested += len(found.rows)
         times_s = one.batch.event_ts_us[found.rows] / SECOND_US
         old_enough = [
             base
@@ -97,7 +97,7 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
             )
             for base in old_enough
         )
-    assert 0.01 * end < asked <= 0.02 * end
+    assert 0.01 * end < requested <= 0.02 * end
 
 
 def test_a_copy_from_before_a_rollback_predicts_nothing_after_it() -> None:

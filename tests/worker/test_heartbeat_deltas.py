@@ -99,7 +99,7 @@ class Coordinator:
         self.sizes: list[tuple[int, int]] = []
 
     def _respond(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        self.members.note(heartbeat)
+        self.members.record(heartbeat)
         return self.desired
 
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
@@ -127,7 +127,7 @@ def test_merged_metrics_are_those_of_whole_heartbeats_whatever_happens(run: int)
     def deliver(request: HeartbeatDelta, whole: WorkerHeartbeat) -> DesiredDelta:
         response = coordinator.receive(request)
         if response.is_accepted:
-            reference.note(whole)
+            reference.record(whole)
             assert plain(coordinator.members.worker(whole.worker)) == plain(whole)
         return response
 

@@ -197,7 +197,7 @@ def test_examples_in_batches_of_one_are_the_batch_learner() -> None:
     np.testing.assert_allclose(rows[0], rows[1], atol=1e-6)
 
 
-def test_what_a_shard_refuses_is_raised() -> None:
+def test_what_a_shard_rejects_is_raised() -> None:
     shard = make_shard(capacity_rows=3)
     for learner in (batch_learner(make_model(), [shard]), example_learner(shard)):
         with pytest.raises(TableFullError):
@@ -207,7 +207,7 @@ def test_what_a_shard_refuses_is_raised() -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["batch", "example"])
-def test_a_push_of_a_former_owner_is_refused(number: int) -> None:
+def test_a_push_of_a_former_owner_is_rejected(number: int) -> None:
     shard = make_shard()
     former, present = [
         (batch_learner(make_model(), [shard], generation), example_learner(shard, generation))
@@ -268,8 +268,8 @@ def test_the_shard_is_told_whether_an_examples_fids_must_differ(
     """What it is told decides whether learning takes the faster path; the bits are the same."""
     fields = (FidField("a", 1, "t"), FidField("b", second_slot, "t", pooling))
     shard = Shard(ShardSpec("m", (TableSpec("t", 1, Sgd(1.0)),)))
-    told: list[ExamplePush] = []
-    monkeypatch.setattr(shard, "learn_examples", told.append)
+    reported: list[ExamplePush] = []
+    monkeypatch.setattr(shard, "learn_examples", reported.append)
     offsets = None if pooling is None else np.arange(3)
     batch = Batch(
         size=2,
@@ -284,4 +284,4 @@ def test_the_shard_is_told_whether_an_examples_fids_must_differ(
     )
     layout = FeatureLayout(fields)
     learn(example_learner(shard, layout=layout), Prepared(FIRST.records, batch), layout)
-    assert [examples.distinct for examples in told] == [distinct]
+    assert [examples.distinct for examples in reported] == [distinct]

@@ -18,7 +18,7 @@ from trilith.worker.errors import MetricsError
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import Quarantine
-from trilith.worker.step import Learned
+from trilith.worker.step import BatchResult
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -118,7 +118,7 @@ def test_a_batch_of_rejected_records_moves_the_position_and_is_no_loss(by_exampl
     assert worker.ledger.batches_dropped == 0
 
 
-def test_what_the_shards_refuse_counts_for_nothing() -> None:
+def test_what_the_shards_reject_counts_for_nothing() -> None:
     worker = LonelyWorker([make_shard(capacity_rows=2)])
     with pytest.raises(TableFullError):
         worker.learn(prepared(with_rejected(records(0, 50), 7))[0])
@@ -182,7 +182,7 @@ def test_late_is_what_comes_long_after_a_later_event(
         [one] = prepared(rest.split_at(min(begin + batch, len(times)))[0])
         half = np.full(one.batch.size, 0.5, np.float32)
         for _ in range(2):  # a repeat counts for nothing
-            ledger.account(one, Learned(half))
+            ledger.account(one, BatchResult(half))
     clocks = [max(times[: i + 1]) for i in range(len(times))]
     assert ledger.late == sum(
         clock - time > lateness for clock, time in zip(clocks, times, strict=True)
@@ -207,7 +207,7 @@ def test_metrics_are_the_same_however_often_they_are_looked_at() -> None:
         for _ in range(2)
     )
     for number, one in enumerate(prepared(*(records(at, at + 8) for at in range(0, 80, 8)))):
-        learned = Learned(np.full(8, 0.05 * (1 + number), np.float32))
+        learned = BatchResult(np.full(8, 0.05 * (1 + number), np.float32))
         for ledger in (seldom, often):
             ledger.account(one, learned)
         assert often.metrics.totals().examples == 8 * (number + 1)

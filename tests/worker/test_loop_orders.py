@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.plans import Job, plan_of
 from tests.worker.command import Command, opened, worker, working
 from tests.worker.counts import BATCH, assert_counted_once, examples_known, shards_of
-from tests.worker.elsewhere import PATIENCE_S, Shards
+from tests.worker.elsewhere import TIMEOUT_S, Shards
 from tests.worker.record_ids import ONE_ID, Ids
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
@@ -62,7 +62,7 @@ def test_one_worker_without_staleness_learns_what_one_process_does(kind: str) ->
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
         leaders = run.coordinator.job.leaders.all()
-        expected = [leaders[shard].seat.port.digest() for shard in sorted(leaders)]
+        expected = [leaders[shard].instance.port.digest() for shard in sorted(leaders)]
         totals = run.metrics.totals()
 
     shards = Shards(plan.shards, rng())
@@ -112,7 +112,7 @@ def test_it_goes_on_as_told_last_where_the_coordinator_is_away() -> None:
         command.silent = {0}
         with shards.pushed:
             assert shards.pushed.wait_for(
-                lambda: shards.processes[0].shard.positions() == {"a": 300, "b": 200}, PATIENCE_S
+                lambda: shards.processes[0].shard.positions() == {"a": 300, "b": 200}, TIMEOUT_S
             )
         command.silent = set()
         command.wait_for_phase("finished", 0)
@@ -160,7 +160,7 @@ def test_a_worker_that_waits_for_a_connection_turns_to_the_new_leader() -> None:
     def connect_in_vain(leader: Leader, count: int) -> Connection:
         def fence(_: object) -> None:
             waiting.set()
-            assert closed.wait(PATIENCE_S)
+            assert closed.wait(TIMEOUT_S)
             raise ShardUnavailableError(leader.address, "closed")
 
         connection = connect(leader, count)
@@ -170,7 +170,7 @@ def test_a_worker_that_waits_for_a_connection_turns_to_the_new_leader() -> None:
 
     shards.connect = connect_in_vain
     with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH), 1)):
-        assert waiting.wait(PATIENCE_S)
+        assert waiting.wait(TIMEOUT_S)
         shards.replace(1)
         command.wait_for_phase("finished", 0)
     assert_counted_once(shards, SOURCE)
@@ -296,7 +296,7 @@ def test_reports_go_on_while_a_batch_takes_long() -> None:
     command = Command(shards)
     command.assign({0: "a"})
     ended = threading.Event()
-    shards.at_push(1, lambda: ended.wait(PATIENCE_S))
+    shards.at_push(1, lambda: ended.wait(TIMEOUT_S))
     with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
         for _ in range(3):
             with command.heard:
@@ -335,7 +335,7 @@ def test_one_that_learns_says_so_though_a_checkpoint_was_asked_for_as_it_began()
     )
     with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
         command.wait_for_phase("finished", 0)
-    assert command.reports[0].answered == 1
+    assert command.reports[0].responded == 1
 
 
 def test_an_actor_says_who_it_is_and_stays_until_it_is_told_to_end() -> None:
@@ -353,8 +353,8 @@ def test_an_actor_says_who_it_is_and_stays_until_it_is_told_to_end() -> None:
     assert actor.hello().identity.worker == 4
     assert actor.hello().is_running
     assert stays.is_alive()
-    assert actor.stop(PATIENCE_S)
-    stays.join(PATIENCE_S)
+    assert actor.stop(TIMEOUT_S)
+    stays.join(TIMEOUT_S)
     assert not stays.is_alive()
     shards.close()
 
@@ -372,11 +372,11 @@ def test_an_actor_whose_loop_fails_says_what_with() -> None:
     assert actor.hello().error == "RuntimeError('out of order: 0')"
 
 
-def read(plan: Plan, partitions: Sequence[str], *standings: Positions) -> list[tuple[int, Span]]:
+def read(plan: Plan, partitions: Sequence[str], *states: Positions) -> list[tuple[int, Span]]:
     """The spans of all batches, with the pass that each is of."""
     return [
         (number, span)
-        for number, stream in passes(plan, partitions, standings, {})
+        for number, stream in passes(plan, partitions, states, {})
         for batch in stream
         for span in batch.spans
     ]
@@ -413,8 +413,8 @@ def test_each_partition_goes_on_in_the_pass_it_is_in() -> None:
     plan = plan_of(Job("counting", records=1_000, partitions=2, passes=3, batch_size=100))
     one, two = names = plan.source.partitions()
     ends = ends_of(read(plan, names))
-    standings = [{one: 100, two: ends[two], f"{two}#1": at} for at in (200, 300)]
-    found = read(plan, names, *standings)
+    states = [{one: 100, two: ends[two], f"{two}#1": at} for at in (200, 300)]
+    found = read(plan, names, *states)
     first: dict[str, int] = {}
     for _, span in found:
         first.setdefault(span.partition, span.begin)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tests.more import more
-from tests.worker.elsewhere import PATIENCE_S, Shards
+from tests.worker.elsewhere import TIMEOUT_S, Shards
 from tests.worker.learning import (
     FEATURES,
     TABLE,
@@ -84,7 +84,7 @@ def run(learner: Learner, batches: Sequence[Prepared]) -> list[Outcome]:
         outcomes += learner.collect()
     finally:
         learner.close()
-    assert learner.sweep(PATIENCE_S)
+    assert learner.sweep(TIMEOUT_S)
     return outcomes
 
 
@@ -132,7 +132,7 @@ class Watching(RoutingClient):
             ]
         )
         self.watched = shards
-        self.most_ahead = self.most_under_way = self.pulls = self.begun = self.done = 0
+        self.most_ahead = self.most_in_flight = self.pulls = self.begun = self.done = 0
 
     def begin_pull(self, *args: object, **kwargs: object):  # type: ignore[no-untyped-def]
         self.most_ahead = max(self.most_ahead, self.pulls - self.done)
@@ -141,7 +141,7 @@ class Watching(RoutingClient):
 
     def begin_push(self, *args: object, **kwargs: object):  # type: ignore[no-untyped-def]
         self.begun += 1
-        self.most_under_way = max(self.most_under_way, self.begun - self.done)
+        self.most_in_flight = max(self.most_in_flight, self.begun - self.done)
         pending = super().begin_push(*args, **kwargs)  # type: ignore[arg-type]
         outer = self
 
@@ -168,7 +168,7 @@ def test_rows_are_never_staler_than_allowed(staleness: int, number: int) -> None
     assert [outcome.prepared for outcome in outcomes] == batches
     # Of batch n, at most `staleness` of those before it were not acknowledged yet.
     assert client.most_ahead <= staleness
-    assert client.most_under_way <= staleness + 1
+    assert client.most_in_flight <= staleness + 1
     reference = [Shard(spec) for spec in counting_specs(number)]
     plain = batch_learner(Counting(FEATURES.layout), reference)
     for one in batches:
@@ -198,11 +198,11 @@ def test_the_first_push_of_any_partition_is_there_before_its_second(staleness: i
     client = Watching(shards)
     real, acknowledged = client.begin_push, []
 
-    def noted(*args: object, **kwargs: object) -> object:
+    def recorded(*args: object, **kwargs: object) -> object:
         acknowledged.append(client.done)
         return real(*args, **kwargs)
 
-    client.begin_push = noted  # type: ignore[method-assign]
+    client.begin_push = recorded  # type: ignore[method-assign]
     batches = prepared(*[mixed(number) for number in range(9)])
     outcomes = run(learner_of(Counting(FEATURES.layout), client, staleness), batches)
     assert [outcome.prepared for outcome in outcomes] == batches
@@ -227,24 +227,24 @@ class Meeting(Counting):
         return super().forward(inputs)
 
 
-def test_the_next_pull_and_the_last_push_are_under_way_while_one_computes() -> None:
+def test_the_next_pull_and_the_last_push_are_in_flight_while_one_computes() -> None:
     shards = Shards(counting_specs(2), np.random.default_rng(1))
     client = Watching(shards)
     changed = threading.Condition()
     real = client.begin_pull
 
-    def noted(*args: object, **kwargs: object) -> object:
+    def recorded(*args: object, **kwargs: object) -> object:
         pending = real(*args, **kwargs)
         with changed:
             changed.notify_all()
         return pending
 
-    client.begin_pull = noted  # type: ignore[method-assign]
+    client.begin_pull = recorded  # type: ignore[method-assign]
 
     def met(batch: int) -> bool:
         """While batch n computes, the rows of the next come to be asked for, its own push not begun."""
         with changed:
-            there = changed.wait_for(lambda: client.pulls >= min(batch + 2, 10), PATIENCE_S)
+            there = changed.wait_for(lambda: client.pulls >= min(batch + 2, 10), TIMEOUT_S)
         return there and client.begun == batch
 
     batches = prepared(*[records(n * 20, (n + 1) * 20) for n in range(10)])
@@ -318,7 +318,7 @@ def test_whatever_fails_is_raised_and_what_was_acknowledged_is_known(
     with pytest.raises(ShardUnavailableError):
         learn_on()
     settled, doubtful = learner.close()
-    assert learner.sweep(PATIENCE_S)
+    assert learner.sweep(TIMEOUT_S)
     known += settled
     assert [one.prepared for one in [*known, *doubtful]] == total[: len(known) + len(doubtful)]
     assert len(doubtful) <= staleness + 1

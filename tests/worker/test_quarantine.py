@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.ingest.stream.events import Rejected
+from trilith.ingest.stream.events import RejectedRecord
 from trilith.ps.stream import Span
 from trilith.worker.quarantine import OTHER_REASONS, Quarantine, QuarantineState
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     import pytest
 
 
-def bad(offset: int, reason: str = "bad", partition: str = "p") -> Rejected:
-    return Rejected(partition, offset, reason, f"récord {offset}")
+def bad(offset: int, reason: str = "bad", partition: str = "p") -> RejectedRecord:
+    return RejectedRecord(partition, offset, reason, f"récord {offset}")
 
 
 def lines(path: Path) -> list[dict[str, object]]:

@@ -26,7 +26,7 @@ from trilith.worker.step import step_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64
-    from trilith.worker.step import Step
+    from trilith.worker.step import TrainingStep
     from trilith.worker.stream.preparation import Prepared
 
 LOG, NEXT = prepared(records(0, 60), records(60, 120))
@@ -43,7 +43,7 @@ def repeated(weights: F32) -> Prepared:
     return replace(LOG, batch=select(LOG.batch, rows))
 
 
-def step(kind: str, log: Prepared) -> Step:
+def step(kind: str, log: Prepared) -> TrainingStep:
     one, shard = ready(log), make_shard(kind)
     client = RoutingClient([shard])
     pulled = client.begin_pull({TABLE: one.lookups[TABLE].fids}, dense=True).result()

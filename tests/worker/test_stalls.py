@@ -64,14 +64,14 @@ def test_a_quiet_night_is_no_stall(staleness: int) -> None:
 
 @pytest.mark.parametrize("staleness", [0, 2])
 def test_a_push_that_hangs_is_one_until_it_is_answered(staleness: int) -> None:
-    clock, shards, answered = ManualClock(), shards_of(2, seed=1), threading.Event()
+    clock, shards, responded = ManualClock(), shards_of(2, seed=1), threading.Event()
     command = Command(shards)
     command.assign({0: "a"})
     hangs = threading.Event()
 
     def hang() -> None:
         hangs.set()
-        answered.wait()
+        responded.wait()
 
     shards.at_push(3, hang)
     loop = worker(0, command, ONE_ID, opened(live(), ONE_ID, BATCH), staleness, clock=clock)
@@ -81,7 +81,7 @@ def test_a_push_that_hangs_is_one_until_it_is_answered(staleness: int) -> None:
             clock.advance_s(9.0)
             command.wait(lambda report: report.stalled_s >= 9.0, 0)
         finally:
-            answered.set()
+            responded.set()
         command.wait(lambda report: report.stalled_s == 0.0, 0)
 
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from tests.worker.learning import EXAMPLES, SECOND_US, LonelyWorker, make_shard, records, spoilt
 from tests.worker.streams import ListSource
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.stream_state import begun_afresh
+from trilith.cluster.coordinator.stream_state import reset_metrics_notes
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
 from trilith.worker.errors import WorkerStateError
@@ -140,7 +140,7 @@ def test_settings_that_changed_cost_those_metrics_and_no_more() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state, spec = worker.state, MetricsSpec(window_s=9, frozen_s=None)
-    assert begun_afresh(state, spec) == ["metrics by window (window_s was 7, is 9)"]
+    assert reset_metrics_notes(state, spec) == ["metrics by window (window_s was 7, is 9)"]
     other = LonelyWorker([make_shard()], metrics=spec, state=state).ledger
     assert other.metrics.totals() == worker.ledger.metrics.totals()
     assert other.examples == state.examples
@@ -151,7 +151,7 @@ def test_metrics_that_cannot_be_read_begin_afresh_alone() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state = replace(worker.state, metrics={"version": 99})
-    assert begun_afresh(state, SPEC) == [
+    assert reset_metrics_notes(state, SPEC) == [
         "all metrics (the metrics state has version 99, expected 2)"
     ]
     other = worker_on(make_shard(), state).ledger
@@ -220,7 +220,7 @@ def fields(**changes: Any) -> dict[str, Any]:
         packed(fields(examples=float("inf"))),
     ],
 )
-def test_what_is_no_state_is_refused(data: bytes) -> None:
+def test_what_is_no_state_is_rejected(data: bytes) -> None:
     with pytest.raises(WorkerStateError):
         WorkerState.decode(data)
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.ingest.errors import UnusableDataError
-from trilith.ingest.stream.events import Rejected
+from trilith.ingest.stream.events import RejectedRecord
 from trilith.model.features.rows import NOT_TEXT
 from trilith.worker.ledger import SPOILER
 from trilith.worker.usability import WINDOW_RECORDS, Usability, advice_for
@@ -17,8 +17,10 @@ from trilith.worker.usability import WINDOW_RECORDS, Usability, advice_for
 LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"
 
 
-def rejected(count: int, reason: str = LABEL, value: str | None = "purchase") -> list[Rejected]:
-    return [Rejected("p", i, reason, "", value) for i in range(count)]
+def rejected(
+    count: int, reason: str = LABEL, value: str | None = "purchase"
+) -> list[RejectedRecord]:
+    return [RejectedRecord("p", i, reason, "", value) for i in range(count)]
 
 
 def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) -> bool:
@@ -34,17 +36,17 @@ def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) 
     [(1_000, 201, True), (1_000, 200, False), (12, 9, False), (40, 10, True), (5, 5, False)],
 )
 def test_the_end_of_a_short_stream_is_judged_by_all_of_it(
-    records: int, unusable: int, is_refused: bool
+    records: int, unusable: int, is_rejected: bool
 ) -> None:
     usability = Usability(0.2)
-    usability.note(records, rejected(unusable))
+    usability.record(records, rejected(unusable))
     assert not refused(usability, has_ended=False)
-    assert refused(usability, has_ended=True) == is_refused
+    assert refused(usability, has_ended=True) == is_rejected
 
 
-def test_a_stream_of_which_nothing_was_ever_usable_is_refused_however_short() -> None:
+def test_a_stream_of_which_nothing_was_ever_usable_is_rejected_however_short() -> None:
     usability = Usability(0.2)
-    usability.note(2, rejected(2))
+    usability.record(2, rejected(2))
     assert refused(usability, has_ended=True, has_learned=False)
 
 
@@ -52,42 +54,42 @@ def test_a_stream_of_which_nothing_was_ever_usable_is_refused_however_short() ->
     batches=st.lists(st.tuples(st.integers(1, 9_000), st.floats(0, 1)), max_size=40),
     max_share=st.floats(0, 1),
 )
-def test_a_running_stream_is_refused_once_the_window_cannot_be_saved(
+def test_a_running_stream_is_rejected_once_the_window_cannot_be_saved(
     batches: list[tuple[int, float]], max_share: float
 ) -> None:
     usability = Usability(max_share)
     seen: list[tuple[int, int]] = []
     for records, share in batches:
         unusable = int(records * share)
-        usability.note(records, rejected(unusable))
+        usability.record(records, rejected(unusable))
         seen.append((records, unusable))
         # The latest batches that make up a window, or all there are.
         while sum(n for n, _ in seen[1:]) >= WINDOW_RECORDS:
             del seen[0]
         found = sum(bad for _, bad in seen)
-        is_refused = found > max_share * WINDOW_RECORDS and found >= 10
-        assert refused(usability, has_ended=False) == is_refused
+        is_rejected = found > max_share * WINDOW_RECORDS and found >= 10
+        assert refused(usability, has_ended=False) == is_rejected
 
 
-def test_a_refusal_names_the_commonest_reason_its_value_and_the_setting() -> None:
+def test_a_rejection_names_the_commonest_reason_its_value_and_the_setting() -> None:
     usability = Usability(0.2)
-    usability.note(
+    usability.record(
         600, [*rejected(90), *rejected(9, value="view"), *rejected(50, "NUL byte", None)]
     )
-    usability.note(10, [], "a gradient is not finite")
+    usability.record(10, [], "a gradient is not finite")
     with pytest.raises(UnusableDataError) as caught:
         usability.check(has_ended=True)
-    told = str(caught.value)
-    assert told.startswith("159 of 610 records cannot be used, more than the 20%")
-    assert f"99 × {LABEL}, mostly 'purchase'" in told
-    assert "label.positive_if" in told
-    assert "--keep-going" in told
-    assert str(copy.copy(caught.value)) == told
+    reported = str(caught.value)
+    assert reported.startswith("159 of 610 records cannot be used, more than the 20%")
+    assert f"99 × {LABEL}, mostly 'purchase'" in reported
+    assert "label.positive_if" in reported
+    assert "--keep-going" in reported
+    assert str(copy.copy(caught.value)) == reported
 
 
-def test_nothing_is_refused_without_a_limit() -> None:
+def test_nothing_is_rejected_without_a_limit() -> None:
     usability = Usability(None)
-    usability.note(1_000, rejected(1_000))
+    usability.record(1_000, rejected(1_000))
     assert not refused(usability, has_ended=True, has_learned=False)
 
 

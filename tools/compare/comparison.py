@@ -4,7 +4,7 @@
 (LearnerProcesses).
 2. Each trial is its own LocalRun, so its model and metrics match `trilith train` bit for bit.
 3. Predictions are summed per block of the stream (BlockSums).
-4. Each time the stream has doubled, losing trials are stopped early (Race), unless `keep_all` is set. The
+4. Each time the stream has doubled, losing trials are stopped early (TrialPruner), unless `keep_all` is set. The
 decision depends only on the stream, not on which trial ran faster.
 """
 
@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.model.model import LayeredModel
-from trilith.tools.compare.entrants import Entrant
 from trilith.tools.compare.learners import learn_here
-from trilith.tools.compare.race import Race
-from trilith.tools.compare.shared_batches import StreamOfSeveral
+from trilith.tools.compare.pruning import TrialPruner
+from trilith.tools.compare.shared_batches import SharedTrialStream
+from trilith.tools.compare.trials import Trial
 
 if TYPE_CHECKING:
     import threading
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.tools.compare.blocks import Blocks
-    from trilith.tools.compare.entrants import Look
     from trilith.tools.compare.learner_processes import LearnerProcesses
+    from trilith.tools.compare.trials import TrialProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class TrialConfig:
     """One named configuration to compare."""
 
     name: str
@@ -41,7 +41,7 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class Contender:
+class TrialResult:
     """The result of one trial.
 
     learning_s, reading_s: CPU seconds to predict, train and validate, and to read the shared stream.
@@ -61,7 +61,7 @@ class Contender:
     error: Exception | None = None
 
 
-def alone(plan: Plan) -> Plan:
+def training_only(plan: Plan) -> Plan:
     """Return a plan that only trains, without a store, services or freshness metrics."""
     train = replace(
         plan.train,
@@ -76,38 +76,40 @@ def alone(plan: Plan) -> Plan:
 
 
 def compare(
-    settings: Sequence[Setting],
+    settings: Sequence[TrialConfig],
     clock: Clock,
     stop: threading.Event,
     *,
     keep_all: bool,
     hashed: bool = False,
-    on_look: Callable[[Sequence[Look]], None] | None = None,
+    on_progress: Callable[[Sequence[TrialProgress]], None] | None = None,
     processes: LearnerProcesses | None = None,
-) -> list[Contender]:
+) -> list[TrialResult]:
     """Train all configurations until the stream ends or `stop` is set, and return the results in order.
 
     keep_all: Disable early stopping. hashed: Compute each model's digest.
-    on_look: Receives the trials' progress twice a second. processes: Train there, not in this process.
-    A trial's own failure goes to Contender.error. Raises startup errors, and RunError if a process dies.
+    on_progress: Receives the trials' progress twice a second. processes: Train there, not in this process.
+    A trial's own failure goes to TrialResult.error. Raises startup errors, and RunError if a process dies.
     """
-    entrants: list[Entrant] = []
-    streams: dict[int, StreamOfSeveral] = {}
-    for stream, same in enumerate(_same_examples([alone(setting.plan) for setting in settings])):
+    trials: list[Trial] = []
+    streams: dict[int, SharedTrialStream] = {}
+    for stream, same in enumerate(
+        _same_examples([training_only(setting.plan) for setting in settings])
+    ):
         with_lookups = any(_looks_up(plan) for _, plan in same)
-        streams[stream] = StreamOfSeveral(same[0][1], with_lookups)
-        entrants += [Entrant(n, settings[n].name, plan, stream) for n, plan in same]
-    entrants.sort(key=lambda one: one.number)
+        streams[stream] = SharedTrialStream(same[0][1], with_lookups)
+        trials += [Trial(n, settings[n].name, plan, stream) for n, plan in same]
+    trials.sort(key=lambda one: one.number)
 
-    def tell(looks: Mapping[int, Look]) -> None:
-        if on_look is not None:
-            on_look([looks[number] for number in sorted(looks)])
+    def tell(looks: Mapping[int, TrialProgress]) -> None:
+        if on_progress is not None:
+            on_progress([looks[number] for number in sorted(looks)])
 
-    race = Race(len(entrants), keep_all=keep_all)
+    race = TrialPruner(len(trials), keep_all=keep_all)
     learn = learn_here if processes is None else processes.learn
-    learned = learn(entrants, streams, stop, race, clock, hashed=hashed, on_look=tell)
+    learned = learn(trials, streams, stop, race, clock, hashed=hashed, on_progress=tell)
     return [
-        Contender(
+        TrialResult(
             name=one.name,
             plan=one.plan,
             progress=learned[one.number].progress,
@@ -119,7 +121,7 @@ def compare(
             stopped_with=race.stopped.get(one.number),
             error=learned[one.number].error,
         )
-        for one in entrants
+        for one in trials
     ]
 
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.tools.compare.blocks import aligned
 from trilith.tools.compare.paired import (
     Differences,
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.tools.compare.blocks import Blocks
-    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.paired import Difference
 
 # The confidence level holds jointly for all comparisons with the best trial (Bonferroni).
@@ -90,7 +90,7 @@ class Findings:
         return self.contenders[0]
 
 
-def findings(contenders: Sequence[Contender]) -> Findings | None:
+def findings(contenders: Sequence[TrialResult]) -> Findings | None:
     """Rank the trials and compare each with the best. Return None if no trial trained on anything."""
     whole = [
         number
@@ -121,7 +121,7 @@ def findings(contenders: Sequence[Contender]) -> Findings | None:
     return Findings(tuple(found), verdict, of_numbers, reading_s)
 
 
-def _finding(number: int, one: Contender, pair: tuple[Blocks, Blocks], level: float) -> Finding:
+def _finding(number: int, one: TrialResult, pair: tuple[Blocks, Blocks], level: float) -> Finding:
     mine, best = pair
     stopped = one.stopped_with is not None
     half = len(mine) // 2
@@ -217,6 +217,6 @@ def _saving(cheapest: Finding, best: Finding) -> str:
             "example"
         )
     if cheapest.allocated_bytes < _CHEAPER * best.allocated_bytes:
-        sizes = figures.size(cheapest.allocated_bytes), figures.size(best.allocated_bytes)
+        sizes = formatting.size(cheapest.allocated_bytes), formatting.size(best.allocated_bytes)
         saved.append(f"{sizes[0]} instead of {sizes[1]}")
     return f" Of these {cheapest.name} is the cheapest: {' and '.join(saved)}." if saved else ""

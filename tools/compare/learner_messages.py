@@ -5,8 +5,8 @@ the server forks a process and returns its PID.
 2. Learn gives a new process its trials. The process sends Opened when a trial first opens a stream.
 3. The command reads each stream once and sends Batches. Taken acknowledges each, which bounds the backlog.
 StreamEnd follows the last.
-4. Noted and Settled report a trial's progress (tools.compare.race). Halt stops a trial.
-5. Finished or Failed carries the outcome. The process exits when its channel closes.
+4. Noted and TrialEnded report a trial's progress (tools.compare.pruning). Halt stops a trial.
+5. Finished or TrialsFailed carries the outcome. The process exits when its channel closes.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.stream import Positions
     from trilith.tools.compare.blocks import Blocks
-    from trilith.tools.compare.entrants import Entrant, LearnedSetting, Look
     from trilith.tools.compare.packed_batches import PackedBatch
+    from trilith.tools.compare.trials import Trial, TrialOutcome, TrialProgress
 
 
 class Compile(NamedTuple):
@@ -36,7 +36,7 @@ class Compile(NamedTuple):
 class Learn(NamedTuple):
     """A request to run these trials and, if `hashed`, to compute their digests."""
 
-    entrants: Sequence[Entrant]
+    trials: Sequence[Trial]
     hashed: bool
 
 
@@ -45,7 +45,7 @@ class Opened(NamedTuple):
 
     stream: int
     partitions: Sequence[str]
-    standings: Sequence[Positions]
+    states: Sequence[Positions]
 
 
 class Batches(NamedTuple):
@@ -62,30 +62,30 @@ class StreamEnd(NamedTuple):
     error: Exception | None
 
 
-class Taken(NamedTuple):
+class BatchesTaken(NamedTuple):
     """An acknowledgment that training has started on one Batches message."""
 
     stream: int
 
 
-class Noted(NamedTuple):
+class CheckReached(NamedTuple):
     """A forwarded call of Judge.note."""
 
     number: int
     blocks: Blocks
 
 
-class Settled(NamedTuple):
+class TrialEnded(NamedTuple):
     """A forwarded call of Judge.end."""
 
     number: int
     at_end: bool
 
 
-class Looks(NamedTuple):
+class ProgressReport(NamedTuple):
     """The progress of each trial, by number."""
 
-    looks: Mapping[int, Look]
+    looks: Mapping[int, TrialProgress]
 
 
 class Halt(NamedTuple):
@@ -97,10 +97,10 @@ class Halt(NamedTuple):
 class Finished(NamedTuple):
     """The result of each trial, by number."""
 
-    learned: Mapping[int, LearnedSetting]
+    learned: Mapping[int, TrialOutcome]
 
 
-class Failed(NamedTuple):
+class TrialsFailed(NamedTuple):
     """The error that prevented all trials of a process from training."""
 
     error: Exception

@@ -27,16 +27,16 @@ from trilith.cluster.errors import RunError
 from trilith.job.warmup import warm_up
 from trilith.tools.compare.learner_messages import (
     Batches,
+    BatchesTaken,
+    CheckReached,
     Compile,
-    Failed,
     Finished,
     Halt,
-    Looks,
-    Noted,
     Opened,
-    Settled,
+    ProgressReport,
     StreamEnd,
-    Taken,
+    TrialEnded,
+    TrialsFailed,
     portable,
 )
 from trilith.tools.compare.learners import learn_together
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
     from trilith.ps.stream import Positions
     from trilith.tools.compare.blocks import Blocks
-    from trilith.tools.compare.entrants import LearnedSetting, Look
     from trilith.tools.compare.learner_messages import Learn
+    from trilith.tools.compare.trials import TrialOutcome, TrialProgress
     from trilith.worker.stream.preparation import Prepared
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 # Threads that are safe to fork with, because their library restarts them.
 _SAFE = {"jemalloc_bg_thd"}
 # How often a reader that waits for batches checks whether they are still needed.
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 
 def main() -> None:
@@ -103,9 +103,9 @@ class _Learners:
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
         self._channel = channel
         self._task = task
-        self._stops = {one.number: threading.Event() for one in task.entrants}
+        self._stops = {one.number: threading.Event() for one in task.trials}
         self._stop = threading.Event()
-        self._received = {one.stream: _ReceivedStream(channel, one.stream) for one in task.entrants}
+        self._received = {one.stream: _ReceivedStream(channel, one.stream) for one in task.trials}
 
     def start(self) -> None:
         threading.Thread(target=self._learn, name="learn", daemon=True).start()
@@ -117,40 +117,40 @@ class _Learners:
             case Halt(number):
                 (self._stop if number is None else self._stops[number]).set()
 
-    def note(self, number: int, blocks: Blocks) -> None:
-        self._channel.send(Noted(number, blocks))
+    def record(self, number: int, blocks: Blocks) -> None:
+        self._channel.send(CheckReached(number, blocks))
 
     def end(self, number: int, *, at_end: bool) -> None:
-        self._channel.send(Settled(number, at_end))
+        self._channel.send(TrialEnded(number, at_end))
 
-    def _tell(self, looks: Mapping[int, Look]) -> None:
-        self._channel.send(Looks(looks))
+    def _report(self, looks: Mapping[int, TrialProgress]) -> None:
+        self._channel.send(ProgressReport(looks))
 
     def _learn(self) -> None:
         try:
-            answer = Parcel(Finished(self._learned()))
+            respond = Parcel(Finished(self._learned()))
         except Exception as error:  # noqa: BLE001  raised by the command
-            answer = Parcel(Failed(portable(error)))
+            respond = Parcel(TrialsFailed(portable(error)))
         with suppress(OSError):  # the command is gone
-            self._channel.send(answer)
+            self._channel.send(respond)
 
-    def _learned(self) -> dict[int, LearnedSetting]:
-        clock, entrants = SystemClock(), self._task.entrants
+    def _learned(self) -> dict[int, TrialOutcome]:
+        clock, trials = SystemClock(), self._task.trials
         streams = {}
         for number, received in self._received.items():
-            plans = [one.plan for one in entrants if one.stream == number]
+            plans = [one.plan for one in trials if one.stream == number]
             streams[number] = SharedBatches(
                 plans[0], clock, received.read, followers=len(plans), at_work=1
             )
         learned = learn_together(
-            entrants,
+            trials,
             streams,
             self._stops,
             self._stop,
             self,
             clock,
             hashed=self._task.hashed,
-            on_look=self._tell,
+            on_progress=self._report,
         )
         return {
             number: one if one.error is None else replace(one, error=portable(one.error))
@@ -173,20 +173,20 @@ class _ReceivedStream:
     def read(
         self,
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         is_over: Callable[[], bool],
     ) -> Iterator[Prepared | None]:
-        self._channel.send(Opened(self._number, partitions, standings))
+        self._channel.send(Opened(self._number, partitions, states))
         while not is_over():
             with self._changed:
-                if not self._changed.wait_for(lambda: self._waiting, _LOOK_S):
+                if not self._changed.wait_for(lambda: self._waiting, _POLL_S):
                     continue
                 message = self._waiting.popleft()
             if isinstance(message, StreamEnd):
                 if message.error is not None:
                     raise message.error
                 return
-            self._channel.send(Taken(self._number))
+            self._channel.send(BatchesTaken(self._number))
             for packed in message.packed:
                 yield None if packed is None else unpack(packed)
 

@@ -6,40 +6,40 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.machine import processors
+from trilith.base.machine import available_cpus
 from trilith.cluster.errors import RunError
-from trilith.tools.compare.entrants import Look
 from trilith.tools.compare.learner_messages import (
+    BatchesTaken,
+    CheckReached,
     Compile,
-    Failed,
     Finished,
     Halt,
     Learn,
-    Looks,
-    Noted,
     Opened,
-    Settled,
+    ProgressReport,
     StreamEnd,
-    Taken,
+    TrialEnded,
+    TrialsFailed,
     portable,
 )
 from trilith.tools.compare.sent_stream import SentStream
-from trilith.tools.compare.shared_batches import SourceElsewhere
+from trilith.tools.compare.shared_batches import PlaceholderSource
+from trilith.tools.compare.trials import TrialProgress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
-    from trilith.tools.compare.entrants import Entrant, LearnedSetting
     from trilith.tools.compare.learner_server import LearnerServer
-    from trilith.tools.compare.race import Judge, Race
-    from trilith.tools.compare.shared_batches import StreamOfSeveral
+    from trilith.tools.compare.pruning import TrialMonitor, TrialPruner
+    from trilith.tools.compare.shared_batches import SharedTrialStream
+    from trilith.tools.compare.trials import Trial, TrialOutcome
 
 # The maximum number of unacknowledged Batches messages per process.
 _MOST_WAITING = 16
-_LOOK_S = 0.05
-_TOLD_EVERY_S = 0.5
+_POLL_S = 0.05
+_REPORTED_EVERY_S = 0.5
 
 
 class LearnerProcesses:
@@ -47,7 +47,7 @@ class LearnerProcesses:
 
     def __init__(self, server: LearnerServer) -> None:
         self._server = server
-        self._count = server.processes or processors()
+        self._count = server.processes or available_cpus()
         self._parts: list[_Part] = []
 
     @property
@@ -60,34 +60,37 @@ class LearnerProcesses:
 
     def learn(
         self,
-        entrants: Sequence[Entrant],
-        streams: Mapping[int, StreamOfSeveral],
+        trials: Sequence[Trial],
+        streams: Mapping[int, SharedTrialStream],
         stop: threading.Event,
-        race: Race,
+        race: TrialPruner,
         clock: Clock,
         *,
         hashed: bool,
-        on_look: Callable[[Mapping[int, Look]], None] | None,
-    ) -> dict[int, LearnedSetting]:
+        on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
+    ) -> dict[int, TrialOutcome]:
         """Run the trials. Call compile() first. Raises RunError if a process dies."""
         race.on_stop = self._halt
         changed = threading.Condition()
-        sent = self._deal(entrants, streams, race, clock, changed)
+        sent = self._deal(trials, streams, race, clock, changed)
         try:
             for part in self._parts:
                 part.start(hashed=hashed)
-            told_s, is_halted = clock.monotonic_s(), False
+            reported_s, is_halted = clock.monotonic_s(), False
             while not all(part.has_ended for part in self._parts):
                 if stop.is_set() and not is_halted:
                     is_halted = True
                     self._halt(None)
                 with changed:
-                    changed.wait(_LOOK_S)
+                    changed.wait(_POLL_S)
                 for part in self._parts:
                     part.check()
-                if on_look is not None and clock.monotonic_s() - told_s >= _TOLD_EVERY_S:
-                    told_s = clock.monotonic_s()
-                    on_look({n: look for part in self._parts for n, look in part.looks.items()})
+                if (
+                    on_progress is not None
+                    and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S
+                ):
+                    reported_s = clock.monotonic_s()
+                    on_progress({n: look for part in self._parts for n, look in part.looks.items()})
             for part in self._parts:
                 part.check()
         finally:
@@ -96,14 +99,14 @@ class LearnerProcesses:
         learned = {n: one for part in self._parts for n, one in part.learned.items()}
         return {
             one.number: replace(learned[one.number], reading_s=sent[one.stream].spent_s)
-            for one in entrants
+            for one in trials
         }
 
     def _deal(
         self,
-        entrants: Sequence[Entrant],
-        streams: Mapping[int, StreamOfSeveral],
-        judge: Judge,
+        trials: Sequence[Trial],
+        streams: Mapping[int, SharedTrialStream],
+        judge: TrialMonitor,
         clock: Clock,
         changed: threading.Condition,
     ) -> dict[int, SentStream]:
@@ -111,9 +114,9 @@ class LearnerProcesses:
 
         Tried values often ascend in cost, so trials are assigned in snake order.
         """
-        dealt: list[list[Entrant]] = [[] for _ in range(min(self._count, len(entrants)))]
+        dealt: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
         there_and_back = [*dealt, *reversed(dealt)]
-        for place, one in enumerate(entrants):
+        for place, one in enumerate(trials):
             there_and_back[place % len(there_and_back)].append(one)
         wanted = [sorted({one.stream for one in own}) for own in dealt]
         sent = {
@@ -139,28 +142,28 @@ class _Part:
     def __init__(
         self,
         server: LearnerServer,
-        entrants: Sequence[Entrant],
+        trials: Sequence[Trial],
         streams: Mapping[int, tuple[SentStream, int]],
-        judge: Judge,
+        judge: TrialMonitor,
         changed: threading.Condition,
     ) -> None:
         """`streams` maps each stream number to the stream and this process's follower index in it."""
-        self.looks = {one.number: Look(one.name, 0, True, None) for one in entrants}
-        self.learned: Mapping[int, LearnedSetting] = {}
+        self.looks = {one.number: TrialProgress(one.name, 0, True, None) for one in trials}
+        self.learned: Mapping[int, TrialOutcome] = {}
         self.has_ended = False
         self.pid, self._channel = server.fork()
-        self._entrants = entrants
+        self._trials = trials
         self._streams = streams
         self._judge = judge
         self._changed = changed
         self._error: Exception | None = None
         # The stream of each running trial. Replaced rather than mutated, because other threads read it.
-        self._learning = {one.number: one.stream for one in entrants}
+        self._learning = {one.number: one.stream for one in trials}
         self._room = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
         self._threads: list[threading.Thread] = []
 
     def start(self, *, hashed: bool) -> None:
-        self.send(Learn([replace(e, plan=_to_send(e.plan)) for e in self._entrants], hashed))
+        self.send(Learn([replace(e, plan=_to_send(e.plan)) for e in self._trials], hashed))
         self._begin(self._hear)
 
     def send(self, message: object) -> bool:
@@ -193,7 +196,7 @@ class _Part:
             while not self.has_ended:
                 self._take(self._channel.receive()[0])
         except EOFError:
-            names = ", ".join(one.name for one in self._entrants)
+            names = ", ".join(one.name for one in self._trials)
             self._error = RunError(
                 f"the process that was training {names} was killed. If memory ran out, compare fewer "
                 "trials at a time"
@@ -209,18 +212,18 @@ class _Part:
         match message:
             case Opened():
                 self._begin(self._feed, message)
-            case Taken(stream):
+            case BatchesTaken(stream):
                 self._room[stream].release()
-            case Noted(number, blocks):
-                self._judge.note(number, blocks)
-            case Settled(number, at_end):
+            case CheckReached(number, blocks):
+                self._judge.record(number, blocks)
+            case TrialEnded(number, at_end):
                 self._learning = {n: s for n, s in self._learning.items() if n != number}
                 self._judge.end(number, at_end=at_end)
-            case Looks(looks):
+            case ProgressReport(looks):
                 self.looks.update(looks)
             case Finished(learned):
                 self.learned, self.has_ended = learned, True
-            case Failed(error):
+            case TrialsFailed(error):
                 self._error, self.has_ended = error, True
 
     def _feed(self, opened: Opened) -> None:
@@ -234,7 +237,7 @@ class _Part:
         error: Exception | None = None
         try:
             for parcel in stream.follow(follower, opened, is_left):
-                while not room.acquire(timeout=_LOOK_S):
+                while not room.acquire(timeout=_POLL_S):
                     if is_left():
                         return
                 if not self.send(parcel):
@@ -248,7 +251,7 @@ class _Part:
 
 def _to_send(plan: Plan) -> Plan:
     """Return a picklable plan for a process that reads no source and never reshards or refits."""
-    source = SourceElsewhere(tuple(plan.source.partitions()))
+    source = PlaceholderSource(tuple(plan.source.partitions()))
     return replace(
         plan,
         source=source,

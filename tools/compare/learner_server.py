@@ -58,7 +58,7 @@ class LearnerServer:
                 f"cannot send these trials to other processes ({error}); add --processes 1 to train "
                 "them in this process"
             ) from error
-        failure = self._ask(parcel)
+        failure = self._request(parcel)
         if failure is not None:
             raise failure
 
@@ -67,9 +67,9 @@ class LearnerServer:
         channel, theirs = ProcessChannel.pair()
         self._has_forked = True
         with theirs:
-            return self._ask(None, [theirs.fileno()]), channel
+            return self._request(None, [theirs.fileno()]), channel
 
-    def _ask(self, message: object, files: list[int] | None = None) -> Any:
+    def _request(self, message: object, files: list[int] | None = None) -> Any:
         try:
             self._channel.send(message, files or ())
             return self._channel.receive()[0]

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.clock import thread_processor_s
-from trilith.base.machine import processors
+from trilith.base.clock import thread_cpu_s
+from trilith.base.machine import available_cpus
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.passes import pass_of
 from trilith.tools.compare.blocks import BlockSums
-from trilith.tools.compare.entrants import LearnedSetting, Look
 from trilith.tools.compare.shared_batches import SharedBatches
+from trilith.tools.compare.trials import TrialOutcome, TrialProgress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -24,101 +24,101 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
     from trilith.model.batch import Batch
-    from trilith.tools.compare.entrants import Entrant
-    from trilith.tools.compare.race import Judge, Race
-    from trilith.tools.compare.shared_batches import StreamOfSeveral
+    from trilith.tools.compare.pruning import TrialMonitor, TrialPruner
+    from trilith.tools.compare.shared_batches import SharedTrialStream
+    from trilith.tools.compare.trials import Trial
     from trilith.worker.stream.micro_batch import MicroBatch
 
 # Predictions of small batches are buffered and summed in groups of this size.
 _COUNTED_TOGETHER = 4_096
-_TOLD_EVERY_S = 0.5
+_REPORTED_EVERY_S = 0.5
 # How often to check for a stop request. The end of a trial is noticed at once.
 _POLL_S = 0.05
 
 
 def learn_here(
-    entrants: Sequence[Entrant],
-    streams: Mapping[int, StreamOfSeveral],
+    trials: Sequence[Trial],
+    streams: Mapping[int, SharedTrialStream],
     stop: threading.Event,
-    race: Race,
+    race: TrialPruner,
     clock: Clock,
     *,
     hashed: bool,
-    on_look: Callable[[Mapping[int, Look]], None] | None,
-) -> dict[int, LearnedSetting]:
+    on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
+) -> dict[int, TrialOutcome]:
     """Run all trials in this process, which also reads their streams. See learn_together()."""
-    stops = {one.number: threading.Event() for one in entrants}
+    stops = {one.number: threading.Event() for one in trials}
     race.on_stop = lambda number: stops[number].set()
     shared = {
         number: SharedBatches(
             stream.plan,
             clock,
             partial(stream.read, clock),
-            followers=sum(one.stream == number for one in entrants),
-            at_work=processors(),
+            followers=sum(one.stream == number for one in trials),
+            at_work=available_cpus(),
         )
         for number, stream in streams.items()
     }
     return learn_together(
-        entrants, shared, stops, stop, race, clock, hashed=hashed, on_look=on_look
+        trials, shared, stops, stop, race, clock, hashed=hashed, on_progress=on_progress
     )
 
 
 def learn_together(
-    entrants: Sequence[Entrant],
+    trials: Sequence[Trial],
     streams: Mapping[int, SharedBatches],
     stops: Mapping[int, threading.Event],
     stop: threading.Event,
-    judge: Judge,
+    judge: TrialMonitor,
     clock: Clock,
     *,
     hashed: bool,
-    on_look: Callable[[Mapping[int, Look]], None] | None,
-) -> dict[int, LearnedSetting]:
+    on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
+) -> dict[int, TrialOutcome]:
     """Run the trials until their streams end or they are stopped, and return the results by number.
 
-    streams: By Entrant.stream, each with one follower per trial.
+    streams: By Trial.stream, each with one follower per trial.
     stops, stop: Stop one trial (by number), or all of them.
-    on_look: Receives the progress twice a second. Raises a run's startup errors.
+    on_progress: Receives the progress twice a second. Raises a run's startup errors.
     """
     followers = dict.fromkeys(streams, 0)
     with ExitStack() as stack:
         learners: dict[int, _Learner] = {}
-        for one in entrants:
+        for one in trials:
             follower, followers[one.stream] = followers[one.stream], followers[one.stream] + 1
             learner = _Learner(one, clock, streams[one.stream], follower, stops[one.number], judge)
             stack.callback(learner.close)
             learners[one.number] = learner
         for learner in learners.values():
             learner.start()
-        told_s = clock.monotonic_s()
+        reported_s = clock.monotonic_s()
         while running := [one for one in learners.values() if one.is_learning]:
             if stop.is_set():
                 for each in stops.values():
                     each.set()
             running[0].join(_POLL_S)
-            if on_look is not None and clock.monotonic_s() - told_s >= _TOLD_EVERY_S:
-                told_s = clock.monotonic_s()
-                on_look({number: learner.look() for number, learner in learners.items()})
+            if on_progress is not None and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S:
+                reported_s = clock.monotonic_s()
+                on_progress({number: learner.look() for number, learner in learners.items()})
         return {number: learner.result(hashed=hashed) for number, learner in learners.items()}
 
 
 class _Learner:
     def __init__(
         self,
-        entrant: Entrant,
+        trial: Trial,
         clock: Clock,
         shared: SharedBatches,
         follower: int,
         stop: threading.Event,
-        judge: Judge,
+        judge: TrialMonitor,
     ) -> None:
-        self._entrant, self._stop, self._judge = entrant, stop, judge
+        self._trial, self._stop, self._judge = trial, stop, judge
         self._shared, self._follower = shared, follower
-        number, plan = entrant.number, entrant.plan
+        number, plan = trial.number, trial.plan
         self._sums = BlockSums(
             of_numbers=plan.train.metrics.of_numbers,
-            on_full=lambda blocks: judge.note(number, blocks),
+            on_full=lambda blocks: judge.record(number, blocks),
         )
         self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
         self._examples = self._waiting = 0
@@ -150,13 +150,13 @@ class _Learner:
             self._thread.join()
         self._run.close()
 
-    def look(self) -> Look:
+    def look(self) -> TrialProgress:
         metrics = self._run.metrics.totals()
         loss = metrics.log_loss if metrics.errors is None else metrics.errors.mean_square
-        return Look(self._entrant.name, self._examples, self.is_learning, loss)
+        return TrialProgress(self._trial.name, self._examples, self.is_learning, loss)
 
-    def result(self, *, hashed: bool) -> LearnedSetting:
-        return LearnedSetting(
+    def result(self, *, hashed: bool) -> TrialOutcome:
+        return TrialOutcome(
             progress=self._progress or self._run.progress(),
             metrics=self._run.metrics,
             digest=self._run.digest() if hashed else None,
@@ -176,12 +176,12 @@ class _Learner:
             self._shared.leave(self._follower)
             self._count_waiting()
             at_end = self._error is None and not self._stop.is_set()
-            self._judge.end(self._entrant.number, at_end=at_end)
+            self._judge.end(self._trial.number, at_end=at_end)
 
     def _count(self, records: MicroBatch, batch: Batch, predictions: F32) -> None:
         """Record a batch's predictions. Runs in the worker's thread."""
         self._examples += batch.size
-        self._learning_s = thread_processor_s()
+        self._learning_s = thread_cpu_s()
         if batch.labels is None or not batch.size or pass_of(records.partitions[0]):
             return
         labels, weights = batch.labels, batch.example_counts(batch.labels)

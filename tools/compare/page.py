@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cluster.verdict import Verdict
 from trilith.model.event_time import OffsetClock
 from trilith.tools.compare.blocks import aligned
 from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile, line_chart
 from trilith.tools.report.charts import Level
-from trilith.tools.report.intervals import MOST_INTERVALS, Interval, interval_chart
+from trilith.tools.report.intervals import MOST_INTERVALS, ConfidenceInterval, interval_chart
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.paired import Difference
 
@@ -27,7 +27,7 @@ _LINES = 4
 _BLOCKS_A_POINT = 4
 
 
-def comparison_page(title: str, contenders: Sequence[Contender], found: Findings) -> Page:
+def comparison_page(title: str, contenders: Sequence[TrialResult], found: Findings) -> Page:
     """Build the report page. `title` describes the trials and the data."""
     best, loss = found.best, loss_name(found)
     return Page(
@@ -36,12 +36,12 @@ def comparison_page(title: str, contenders: Sequence[Contender], found: Findings
         verdict=Verdict(None, found.verdict),
         tiles=(
             Tile("Best", best.name),
-            Tile(loss.capitalize(), figures.metric(best.loss)),
-            Tile("AUC", figures.metric(best.auc)),
+            Tile(loss.capitalize(), formatting.metric(best.loss)),
+            Tile("AUC", formatting.metric(best.auc)),
             Tile("Examples", f"{best.examples:,}"),
         ),
         plots=(_interval_plot(found), *_course_plot(contenders, found)),
-        figures=(),
+        metrics=(),
         tables=(comparison_table(found), period_table(contenders, found)),
     )
 
@@ -66,13 +66,13 @@ def comparison_table(found: Findings) -> DataTable:
             (
                 one.name + marks,
                 *(
-                    figures.metric(value, digits)
+                    formatting.metric(value, digits)
                     if one is found.best
-                    else f"{figures.metric(value, digits)} {signed(difference, digits)}"
+                    else f"{formatting.metric(value, digits)} {signed(difference, digits)}"
                     for value, difference, digits in figures_of
                 ),
-                figures.metric(1e6 * one.processor_s, 2),
-                figures.size(one.allocated_bytes),
+                formatting.metric(1e6 * one.processor_s, 2),
+                formatting.size(one.allocated_bytes),
             )
         )
     share = f"{100 * found.level:.0f}"
@@ -86,11 +86,11 @@ def comparison_table(found: Findings) -> DataTable:
     )
 
 
-def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
+def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTable:
     """Return a table of each trial's loss above the best, by part of the stream."""
     clock = contenders[found.best.number].plan.examples.event_time
     timed = not isinstance(clock, OffsetClock)
-    until = [figures.instant(period.end_us) for period in found.best.periods]
+    until = [formatting.instant(period.end_us) for period in found.best.periods]
     # Show only as much of the timestamps as distinguishes them.
     days, minutes = ({each[:end] for each in until} for end in (10, 16))
     shown = slice(11, None) if len(days) == 1 else slice(16 if len(minutes) == len(until) else None)
@@ -102,7 +102,7 @@ def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
         (
             one.name,
             *(
-                figures.metric(period.loss) if one is found.best else signed(period.above)
+                formatting.metric(period.loss) if one is found.best else signed(period.above)
                 for period in one.periods
             ),
         )
@@ -119,7 +119,7 @@ def period_table(contenders: Sequence[Contender], found: Findings) -> DataTable:
 
 def signed(difference: Difference | None, digits: int = 4) -> str:
     if difference is None:
-        return figures.UNKNOWN
+        return formatting.UNKNOWN
     if difference.margin is None:
         return f"{difference.value:+.{digits}f}"
     return f"{difference.value:+.{digits}f} ±{difference.margin:.{digits}f}"
@@ -127,7 +127,7 @@ def signed(difference: Difference | None, digits: int = 4) -> str:
 
 def _interval_plot(found: Findings) -> Plot:
     rows = [
-        Interval(
+        ConfidenceInterval(
             one.name,
             one.against_best.loss.value,
             one.against_best.loss.margin,
@@ -148,7 +148,7 @@ def _interval_plot(found: Findings) -> Plot:
     )
 
 
-def _course_plot(contenders: Sequence[Contender], found: Findings) -> list[Plot]:
+def _course_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plot]:
     """Plot the runners-up against the best trial over time, unless the stream is too short."""
     shown = [one for one in found.contenders if not one.stopped][: _LINES + 1]
     blocks = aligned([contenders[one.number].blocks for one in shown])

@@ -52,8 +52,8 @@ class Differences:
 
 def differences(one: Blocks, other: Blocks, *, level: float) -> Differences:
     """Return `one`'s metrics minus `other`'s over the same blocks, at a confidence level such as 0.95."""
-    figures = zip(_without_each(one), _without_each(other), strict=True)
-    return Differences(*(_difference(mine, its, level) for mine, its in figures))
+    metrics = zip(_without_each(one), _without_each(other), strict=True)
+    return Differences(*(_difference(mine, its, level) for mine, its in metrics))
 
 
 def loss_difference(one: Blocks, other: Blocks, *, level: float) -> Difference | None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.base.machine import free_memory_share
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.tools.compare.entrants import Look
+    from trilith.tools.compare.trials import TrialProgress
 
 # With less free memory, the system may kill the process.
 _LEAST_FREE = 0.08
@@ -23,31 +23,31 @@ class ComparisonProgress:
     def __init__(
         self,
         show: Callable[[str], None],
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         clock: Clock,
         every_s: float,
     ) -> None:
-        self._show, self._say, self._clock = show, say, clock
+        self._show, self._notify, self._clock = show, notify, clock
         self._every_s = every_s
-        self._began_s = self._told_s = clock.monotonic_s()
+        self._began_s = self._reported_s = clock.monotonic_s()
         self._has_warned = False
 
-    def note(self, looks: Sequence[Look]) -> None:
+    def record(self, looks: Sequence[TrialProgress]) -> None:
         """Show the progress if it is due, and warn once if memory is low."""
         now_s = self._clock.monotonic_s()
         if not self._has_warned and free_memory_share() < _LEAST_FREE:
             self._has_warned = True
-            self._say(
+            self._notify(
                 f"less than {100 * _LEAST_FREE:.0f} % of the memory is free, and {len(looks)} models "
                 "are still growing; press Ctrl-C to stop and keep the results so far, then compare "
                 "fewer trials at a time"
             )
-        if now_s - self._told_s >= self._every_s:
-            self._told_s = now_s
+        if now_s - self._reported_s >= self._every_s:
+            self._reported_s = now_s
             self._show(progress_line(looks, now_s - self._began_s))
 
 
-def progress_line(looks: Sequence[Look], elapsed_s: float) -> str:
+def progress_line(looks: Sequence[TrialProgress], elapsed_s: float) -> str:
     learning = [look for look in looks if look.is_learning]
     examples = min((look.examples for look in learning), default=0)
     parts = [
@@ -58,5 +58,5 @@ def progress_line(looks: Sequence[Look], elapsed_s: float) -> str:
     known = [(look.loss, look.name) for look in learning if look.loss is not None]
     if known:
         loss, name = min(known)
-        parts.append(f"ahead: {name} ({figures.metric(loss)})")
+        parts.append(f"ahead: {name} ({formatting.metric(loss)})")
     return "  ".join(parts)

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.errors import JobFileError, Problem
-from trilith.tools.compare.contenders import key_path, variation
+from trilith.job.errors import JobFileError, JobFileProblem
+from trilith.tools.compare.configurations import key_path, variation
 
 if TYPE_CHECKING:
     from trilith.job.document import KeyPath
@@ -42,15 +42,15 @@ def dimension(text: str) -> Dimension:
         try:
             chosen = variation(text)
         except JobFileError as error:
-            raise _refusal(key, error.problems[0].message.replace("4,8", "4..32")) from error
+            raise _rejection(key, error.problems[0].message.replace("4,8", "4..32")) from error
         return Dimension(key, chosen.path, chosen.values)
     is_whole = all(end.lstrip("+-").isdecimal() for end in found.groups())
     low, high = (float(end) for end in found.groups())
     if not low < high:
-        raise _refusal(key, f"found {values}; a range must ascend, as in model.dim=4..32")
+        raise _rejection(key, f"found {values}; a range must ascend, as in model.dim=4..32")
     by_ratio = low > 0 and high / low >= _BY_RATIO
     return Dimension(key, key_path(key), (), low, high, is_whole, by_ratio)
 
 
-def _refusal(key: str, message: str) -> JobFileError:
-    return JobFileError([Problem("--search", None, key, message)])
+def _rejection(key: str, message: str) -> JobFileError:
+    return JobFileError([JobFileProblem("--search", None, key, message)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.base.clock import thread_processor_s
+from trilith.base.clock import thread_cpu_s
 from trilith.base.process_channel import Parcel
 from trilith.ingest.stream.events import live, retained
 from trilith.tools.compare.learner_messages import Batches
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import Source
     from trilith.tools.compare.learner_messages import Opened
-    from trilith.tools.compare.shared_batches import StreamOfSeveral
+    from trilith.tools.compare.shared_batches import SharedTrialStream
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ class SentStream:
     """A stream as learner_messages.Batches messages, shared by `followers` processes."""
 
     def __init__(
-        self, number: int, stream: StreamOfSeveral, clock: Clock, *, followers: int
+        self, number: int, stream: SharedTrialStream, clock: Clock, *, followers: int
     ) -> None:
         self._number, self._stream, self._clock = number, stream, clock
         self._opening = threading.Lock()
@@ -45,7 +45,7 @@ class SentStream:
             self._parcels(),
             followers=followers,
             most_ahead=MOST_AHEAD // (batch_size * self._at_once),
-            processor_s=thread_processor_s,
+            processor_s=thread_cpu_s,
         )
 
     @property
@@ -74,7 +74,7 @@ class SentStream:
         plan = self._stream.plan
         columns, served = plan.train.metrics.columns, plan.examples.features.served_columns
         batches = self._stream.read(
-            self._clock, opened.partitions, opened.standings, lambda: self._shared.is_over
+            self._clock, opened.partitions, opened.states, lambda: self._shared.is_over
         )
         for group in grouped(batches, self._at_once):
             packed = [None if one is None else pack(one, columns, served) for one in group]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.clock import thread_processor_s
+from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.job.stream import open_stream
@@ -38,7 +38,7 @@ MOST_AHEAD = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
-class StreamOfSeveral:
+class SharedTrialStream:
     """A stream shared by several trials. `with_lookups` is set if any of them uses whole-batch lookups."""
 
     plan: Plan
@@ -48,11 +48,11 @@ class StreamOfSeveral:
         self,
         clock: Clock,
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         is_over: Callable[[], bool],
     ) -> Iterator[Prepared | None]:
         lookups = LookupBuilder(self.plan.examples.features.layout.tables)
-        for _, batches in open_stream(self.plan, clock, partitions, standings, {}, is_over=is_over):
+        for _, batches in open_stream(self.plan, clock, partitions, states, {}, is_over=is_over):
             for prepared in batches:
                 if self.with_lookups:
                     yield prepared.with_lookups(lookups.build(prepared.batch))
@@ -61,7 +61,7 @@ class StreamOfSeveral:
             yield None
 
 
-class SourceElsewhere:
+class PlaceholderSource:
     """A placeholder for a source that another process reads. It only lists the partitions."""
 
     def __init__(self, partitions: Sequence[str]) -> None:
@@ -95,7 +95,7 @@ class SharedBatches:
         self._read = read
         self._opening = threading.Lock()
         self._partitions: Sequence[str] | None = None
-        self._standings: Sequence[Positions] = ()
+        self._states: Sequence[Positions] = ()
         at_once = batches_at_once(plan.train.batch_size)
         # None marks the end of a pass.
         self._shared: SharedStream[Prepared | None] = SharedStream(
@@ -104,7 +104,7 @@ class SharedBatches:
             most_ahead=MOST_AHEAD // plan.train.batch_size,
             at_once=at_once,
             at_work=at_work,
-            processor_s=thread_processor_s,
+            processor_s=thread_cpu_s,
         )
 
     @property
@@ -124,22 +124,22 @@ class SharedBatches:
         self,
         follower: int,
         partitions: Sequence[str],
-        standings: Sequence[Positions],
+        states: Sequence[Positions],
         skips: Skips,
         only_uneven: bool,
         is_over: Callable[[], bool],
         windows: Windows | None,
     ) -> Passes:
-        has_begun = any(at for each in standings for at in each.values())
+        has_begun = any(at for each in states for at in each.values())
         with self._opening:
             if self._partitions is None:
-                self._partitions, self._standings = partitions, standings
+                self._partitions, self._states = partitions, states
         is_shared = not (has_begun or skips or only_uneven or self._shared.has_begun(follower))
         if is_shared and list(partitions) == list(self._partitions):
             return self._passes(follower, is_over)
         self._shared.leave(follower)
         return open_stream(
-            self._plan, self._clock, partitions, standings, skips, only_uneven, is_over, windows
+            self._plan, self._clock, partitions, states, skips, only_uneven, is_over, windows
         )
 
     def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
@@ -149,7 +149,7 @@ class SharedBatches:
 
     def _prepared(self) -> Iterator[Prepared | None]:
         """Yield all passes in order. The first worker to read starts this generator."""
-        yield from self._read(self._partitions or (), self._standings, lambda: self._shared.is_over)
+        yield from self._read(self._partitions or (), self._states, lambda: self._shared.is_over)
 
 
 def _until_end_of_pass(batches: Iterator[Prepared | None]) -> Iterator[Prepared]:

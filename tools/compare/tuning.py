@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.job.document import KeyPath
-    from trilith.tools.compare.comparison import Contender
+    from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.search_space import Dimension
 
     Changes = Mapping[KeyPath, Any]
     # Trains trials side by side. Returns None if it was interrupted.
-    Compare = Callable[[Sequence[Changes]], Sequence[Contender] | None]
+    Compare = Callable[[Sequence[Changes]], Sequence[TrialResult] | None]
 
 # Suggested values are rounded to this many significant digits.
 _DIGITS = 3
@@ -44,12 +44,12 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class SearchTrial:
     """One tried set of overrides, with its loss on the whole stream (estimated if it was stopped early)."""
 
     changes: Changes
     loss: float
-    contender: Contender
+    trial: TrialResult
 
 
 def tune(
@@ -59,8 +59,8 @@ def tune(
     clock: Clock,
     *,
     seed: int,
-    on_round: Callable[[Sequence[Trial]], None],
-) -> list[Trial]:
+    on_round: Callable[[Sequence[SearchTrial]], None],
+) -> list[SearchTrial]:
     """Run the search and return all trials, best first. `on_round` receives them after each round."""
     optuna.logging.set_verbosity(optuna.logging.WARNING)
     with warnings.catch_warnings():
@@ -69,33 +69,31 @@ def tune(
         sampler = optuna.samplers.TPESampler(seed=seed, multivariate=True, constant_liar=True)
     study = optuna.create_study(sampler=sampler)
     began_s, longest_s = clock.monotonic_s(), 0.0
-    found: list[Trial] = []
+    found: list[SearchTrial] = []
     left = budget.trials
     while left > 0:
         round_began_s = clock.monotonic_s()
         if budget.time_s is not None and round_began_s - began_s + longest_s > budget.time_s:
             break
-        asked = [study.ask() for _ in range(min(left, budget.together - (not found)))]
-        tried = [_suggested(trial, dimensions) for trial in asked]
+        requested = [study.ask() for _ in range(min(left, budget.together - (not found)))]
+        tried = [_suggested(trial, dimensions) for trial in requested]
         as_it_is: list[Changes] = [] if found else [{}]
-        contenders = compare([*as_it_is, *tried])
-        if contenders is None:
+        trials = compare([*as_it_is, *tried])
+        if trials is None:
             break
-        losses = _losses(contenders)
-        for trial, loss in zip(asked, losses[len(as_it_is) :], strict=True):
+        losses = _losses(trials)
+        for trial, loss in zip(requested, losses[len(as_it_is) :], strict=True):
             if loss is None:
                 study.tell(trial, state=optuna.trial.TrialState.FAIL)
             else:
                 study.tell(trial, loss)
         found += [
-            Trial(changes, loss, contender)
-            for changes, loss, contender in zip(
-                [*as_it_is, *tried], losses, contenders, strict=True
-            )
+            SearchTrial(changes, loss, contender)
+            for changes, loss, contender in zip([*as_it_is, *tried], losses, trials, strict=True)
             if loss is not None
         ]
         found.sort(key=lambda trial: trial.loss)
-        left -= len(asked)
+        left -= len(requested)
         longest_s = max(longest_s, clock.monotonic_s() - round_began_s)
         on_round(found)
     return found
@@ -115,7 +113,7 @@ def _value(trial: Any, one: Dimension) -> Any:
     return min(one.high, max(one.low, float(f"{value:.{_DIGITS}g}")))
 
 
-def _losses(contenders: Sequence[Contender]) -> list[float | None]:
+def _losses(contenders: Sequence[TrialResult]) -> list[float | None]:
     """Return each trial's loss, or None if it failed or trained on nothing."""
     found = findings(contenders)
     losses: list[float | None] = [None] * len(contenders)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
-    from trilith.tools.demo.site import Taste
+    from trilith.tools.demo.site import ClickModel
     from trilith.worker.stream.micro_batch import MicroBatch
 
 _SPEC = MetricsSpec(window_s=None, frozen_s=None)
@@ -42,7 +42,7 @@ class Comparison:
     The training thread calls observe(). Read the results after it has finished.
     """
 
-    def __init__(self, clock: Clock, taste: Taste) -> None:
+    def __init__(self, clock: Clock, taste: ClickModel) -> None:
         self.seconds: list[Second] = []
         self._clock = clock
         self._taste = taste

@@ -11,7 +11,7 @@ from trilith.tools.report import Run, Tile, freshness_tile, run_page, shown
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.tools.demo.run import Seen
+    from trilith.tools.demo.run import DemoResult
     from trilith.tools.demo.summary import Number
     from trilith.tools.report import Page
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 AUC_GAP_BAR = 0.01
 
 
-def demo_page(seen: Seen, summary: Mapping[str, Number], machine: str) -> Page:
+def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> Page:
     """Build the report of a demo run. `machine` briefly describes the hardware."""
     run = Run("demo", seen.metrics, seen.final, seen.history, JOB_TEXT)
     return run_page(

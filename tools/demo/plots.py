@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.tools.demo.comparison import Second
-    from trilith.tools.demo.run import Seen
-    from trilith.tools.demo.site import Answer
+    from trilith.tools.demo.run import DemoResult
+    from trilith.tools.demo.site import TimedResponse
     from trilith.worker.metrics.summary import MetricSummary
 
 # The p99 staleness that the demo should achieve on two cores.
@@ -37,7 +37,7 @@ STALENESS_BAR_S = 2.0
 _THIN = 0.2
 
 
-def demo_plots(seen: Seen, run: Run) -> tuple[Plot, ...]:
+def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
     """Return the plots in display order. `run` is the same run in the generic report's form."""
     return (
         *freshness_plot(run),
@@ -52,7 +52,7 @@ def demo_plots(seen: Seen, run: Run) -> tuple[Plot, ...]:
     )
 
 
-def _auc_plot(seen: Seen) -> Plot:
+def _auc_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.auc)
     return Plot(
         "Progressive AUC against the oracle's",
@@ -72,7 +72,7 @@ def _auc_plot(seen: Seen) -> Plot:
     )
 
 
-def _log_loss_plot(seen: Seen) -> Plot:
+def _log_loss_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.log_loss)
     return Plot(
         "Progressive log loss",
@@ -91,13 +91,13 @@ def _log_loss_plot(seen: Seen) -> Plot:
     )
 
 
-def _staleness_plot(seen: Seen) -> Plot:
+def _staleness_plot(seen: DemoResult) -> Plot:
     known = [progress for progress in seen.history if progress.staleness_p50_s is not None]
     times = [progress.elapsed_s for progress in known]
     p50 = Series("p50", times, [progress.staleness_p50_s for progress in known], 0)
     p99 = Series("p99", times, [progress.staleness_p99_s for progress in known], 1)
     seconds, oldest = _by_whole_second(seen.answers, lambda some: max(a.staleness_s for a in some))
-    answered = Series("oldest weights served", seconds, oldest, 2, dashed=True)
+    responded = Series("oldest weights served", seconds, oldest, 2, dashed=True)
     return Plot(
         "Staleness",
         "Time from reading an example to serving its update (p50 and p99 over both replicas' recent "
@@ -107,7 +107,7 @@ def _staleness_plot(seen: Seen) -> Plot:
                 "Staleness over time",
                 SINCE_START,
                 "seconds",
-                (answered, p50, p99),
+                (responded, p50, p99),
                 "{:.2f} s",
                 from_zero=True,
                 levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
@@ -117,22 +117,22 @@ def _staleness_plot(seen: Seen) -> Plot:
     )
 
 
-def _latency_plot(answers: Sequence[Answer]) -> Plot:
-    latencies = np.array([answer.latency_ms for answer in answers])
-    figures = [(name, percentile(latencies, of)) for name, of in (("p50", 50), ("p99", 99))]
+def _latency_plot(answers: Sequence[TimedResponse]) -> Plot:
+    latencies = np.array([respond.latency_ms for respond in answers])
+    metrics = [(name, percentile(latencies, of)) for name, of in (("p50", 50), ("p99", 99))]
     slowest = f" Slowest: {latencies.max():.1f} ms." if len(latencies) else ""
     return Plot(
         "Predict latency",
         f"Latency of the site's gRPC requests during training, without the slowest 0.5 %.{slowest}",
         latency_chart(
-            latencies, [(f"{name} {at:.2f} ms", at) for name, at in figures if at is not None]
+            latencies, [(f"{name} {at:.2f} ms", at) for name, at in metrics if at is not None]
         ),
         (("requests", 0),),
     )
 
 
-def _latency_over_time_plot(answers: Sequence[Answer]) -> Plot:
-    def of(percent: float) -> Callable[[Sequence[Answer]], float]:
+def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
+    def of(percent: float) -> Callable[[Sequence[TimedResponse]], float]:
         return lambda some: float(np.percentile([a.latency_ms for a in some], percent))
 
     seconds, middle = _by_whole_second(answers, of(50))
@@ -154,7 +154,7 @@ def _latency_over_time_plot(answers: Sequence[Answer]) -> Plot:
     )
 
 
-def _calibration_plot(seen: Seen) -> Plot:
+def _calibration_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.calibration)
     return Plot(
         "Calibration",
@@ -173,7 +173,9 @@ def _calibration_plot(seen: Seen) -> Plot:
     )
 
 
-def _by_second(seen: Seen, of: Callable[[MetricSummary], float | None]) -> tuple[Series, Series]:
+def _by_second(
+    seen: DemoResult, of: Callable[[MetricSummary], float | None]
+) -> tuple[Series, Series]:
     seconds = _full(seen.comparison.seconds)
     times = [second.at_s for second in seconds]
     return (
@@ -188,7 +190,7 @@ def _full(seconds: Sequence[Second]) -> list[Second]:
     return [second for second in seconds if second.examples >= _THIN * most]
 
 
-def _last_quarter(seen: Seen) -> tuple[Band, ...]:
+def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:
     """Return the time range that the summary's last_quarter_auc covers."""
     seconds = seen.comparison.seconds
     if not seconds:
@@ -203,12 +205,12 @@ def _last_quarter(seen: Seen) -> tuple[Band, ...]:
 
 
 def _by_whole_second(
-    answers: Sequence[Answer], of: Callable[[Sequence[Answer]], float]
+    answers: Sequence[TimedResponse], of: Callable[[Sequence[TimedResponse]], float]
 ) -> tuple[list[float], list[float]]:
     """Group responses by second, and return each second's end and `of` its responses."""
-    gathered: dict[int, list[Answer]] = defaultdict(list)
-    for answer in answers:
-        gathered[int(answer.at_s)].append(answer)
+    gathered: dict[int, list[TimedResponse]] = defaultdict(list)
+    for respond in answers:
+        gathered[int(respond.at_s)].append(respond)
     return [number + 1.0 for number in sorted(gathered)], [
         of(gathered[number]) for number in sorted(gathered)
     ]

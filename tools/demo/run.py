@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.api.loop import Loop
 from trilith.tools.demo.comparison import Comparison
-from trilith.tools.demo.site import Site, Taste
+from trilith.tools.demo.site import ClickModel, Site
 
 if TYPE_CHECKING:
     import threading
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
-    from trilith.tools.demo.site import Answer
+    from trilith.tools.demo.site import TimedResponse
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 # Two minutes of event time pass per second, so the value of an hour's freshness shows after 30 s.
@@ -24,7 +24,7 @@ SPEED = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class DemoResult:
     """The measurements of a demo run.
 
     `metrics` is by event time and `comparison` by wall-clock second. The site counts `shown` and `clicks`.
@@ -34,7 +34,7 @@ class Seen:
     final: RunProgress
     history: tuple[RunProgress, ...]
     comparison: Comparison
-    answers: tuple[Answer, ...]
+    answers: tuple[TimedResponse, ...]
     errors: Mapping[str, int]
     replicas: int
     shown: int = 0
@@ -49,21 +49,21 @@ def run_demo(
     stop: threading.Event,
     on_start: Callable[[Loop], None],
     on_progress: Callable[[RunProgress], None],
-    say: Callable[[str], None] | None = None,
-) -> Seen:
+    notify: Callable[[str], None] | None = None,
+) -> DemoResult:
     """Simulate visitors and train on them for `seconds`, or until `stop` is set.
 
-    `on_start` is called when everything is up. See LocalRun for `say`. Raises the errors of Loop.
+    `on_start` is called when everything is up. See LocalRun for `notify`. Raises the errors of Loop.
     """
-    taste = Taste()
+    taste = ClickModel()
     comparison = Comparison(clock, taste)
     history: list[RunProgress] = []
 
-    def note(progress: RunProgress) -> None:
+    def record(progress: RunProgress) -> None:
         history.append(progress)
         on_progress(progress)
 
-    with Loop(plan, on_progress=note, on_batch=comparison.observe, say=say) as loop:
+    with Loop(plan, on_progress=record, on_batch=comparison.observe, say=notify) as loop:
         on_start(loop)
         comparison.start()
         site = Site(loop, clock, taste, seconds=seconds, speed=SPEED)
@@ -73,7 +73,7 @@ def run_demo(
         finally:
             site.stop()
         metrics, latest = loop.metrics, loop.progress
-    return Seen(
+    return DemoResult(
         metrics=metrics,
         final=history[-1] if history else latest,
         history=tuple(history),

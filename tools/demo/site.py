@@ -29,7 +29,7 @@ _USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
 
 
 @dataclass(frozen=True, slots=True)
-class Taste:
+class ClickModel:
     """The ground truth of clicks.
 
     `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time.
@@ -83,7 +83,7 @@ class Taste:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class TimedResponse:
     """The timing of one successful request. `at_s` counts from the start of the run."""
 
     at_s: float
@@ -102,7 +102,7 @@ class Site:
         self,
         client: Client,
         clock: Clock,
-        taste: Taste,
+        taste: ClickModel,
         *,
         seconds: float,
         speed: float,
@@ -115,7 +115,7 @@ class Site:
 
         `delay_s` is the mean event time from an impression to its click.
         """
-        self.answers: list[Answer] = []
+        self.answers: list[TimedResponse] = []
         self.errors: Counter[str] = Counter()
         self.shown = self.clicks = 0
         self._client = client
@@ -168,24 +168,24 @@ class Site:
             "device": int(user[0]) % _DEVICES,
         }
         categories, prices = self._taste.category(items), self._taste.price(items)
-        asked: list[dict[str, Any]] = [
+        requested: list[dict[str, Any]] = [
             {"item": item, "category": category, "price": price}
             for item, category, price in zip(
                 items.tolist(), categories.tolist(), prices.tolist(), strict=True
             )
         ]
         began_s = self._clock.monotonic_s()
-        answer = self._client.predict(context, asked, event_ts_us=now_us)
+        respond = self._client.predict(context, requested, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
         self.answers.append(
-            Answer(ended_s - self._began_s, (ended_s - began_s) * 1e3, answer.staleness_s)
+            TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, respond.staleness_s)
         )
-        best = items[np.argsort(-answer.probabilities, kind="stable")[: self._best]]
+        best = items[np.argsort(-respond.probabilities, kind="stable")[: self._best]]
         liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
         self.shown += len(best)
         for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
             delay_us = round(self._rng.exponential(self._delay_us))
-            heapq.heappush(self._coming, (now_us + delay_us, answer.request_id, item))
+            heapq.heappush(self._coming, (now_us + delay_us, respond.request_id, item))
 
     def _click(self, now_us: int) -> None:
         while self._coming and self._coming[0][0] <= now_us:

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.tools.demo.run import Seen
+    from trilith.tools.demo.run import DemoResult
 
 Number = int | float | None
 
 
-def summarise(seen: Seen) -> dict[str, Number]:
+def summarize(seen: DemoResult) -> dict[str, Number]:
     """Return the metrics of a run. A value is None if there was nothing to measure."""
     final = seen.final
     totals = seen.comparison.totals()
     model, oracle = totals.model.totals(), totals.oracle.totals()
     quarter = seen.comparison.last_quarter()
     late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
-    latencies = np.array([answer.latency_ms for answer in seen.answers])
+    latencies = np.array([respond.latency_ms for respond in seen.answers])
     errors = sum(seen.errors.values())
     return {
         "examples": final.examples,

@@ -12,7 +12,7 @@ import pyarrow as pa
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log
 from trilith.ingest.sources.files import find_files
-from trilith.job.open_file import reader_of_everything
+from trilith.job.open_file import all_columns_reader
 from trilith.job.problems import did_you_mean
 from trilith.model.numbers import numbers_of
 from trilith.tools.evaluation.estimates import LoggedChoices
@@ -178,7 +178,7 @@ def _records(path: str) -> Iterator[pa.RecordBatch]:
                 cursor.close()
         return
     for file in find_files(path):
-        for chunk in reader_of_everything(file).read(file, 0):
+        for chunk in all_columns_reader(file).read(file, 0):
             yield chunk.columns
 
 

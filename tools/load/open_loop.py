@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.serving.client import PredictClient
 
     # Sends the request with this index and timeout, and returns its response. Raises PredictError.
-    Ask = Callable[[int, float], pb.PredictResponse]
+    Request = Callable[[int, float], pb.PredictResponse]
 
 Arrivals = Literal["poisson", "even"]
 
@@ -124,11 +124,11 @@ class OpenLoop:
     """A pool of threads that sends each request when it is due. Each thread has one request in flight."""
 
     def __init__(
-        self, ask: Ask, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
+        self, ask: Request, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
     ) -> None:
         """`due_s` is float64[n], ascending. See LoadSettings for the other arguments."""
         self.recording = Recording(due_s)
-        self._ask = ask
+        self._request = ask
         self._due_s = due_s.tolist()
         self._callers = callers
         self._deadline_s = deadline_s
@@ -181,7 +181,7 @@ class OpenLoop:
                 continue
             recording.begun_s[number], recording.sent_us[number] = begun_s, self._clock.now_us()
             try:
-                answer = self._ask(number, left_s)
+                respond = self._request(number, left_s)
             except PredictError as error:
                 recording.ended_s[number], recording.statuses[number] = self._now_s(), error.status
                 with self._adding:
@@ -191,16 +191,16 @@ class OpenLoop:
                 # gRPC enforces deadlines slightly late.
                 in_time = ended_s <= due_s + self._deadline_s
                 recording.statuses[number] = OK if in_time else PredictTimeoutError.status
-                self._note(number, answer)
+                self._record(number, respond)
 
-    def _note(self, number: int, answer: pb.PredictResponse) -> None:
+    def _record(self, number: int, respond: pb.PredictResponse) -> None:
         recording = self.recording
-        recording.staleness_s[number] = answer.staleness_s
-        recording.newest_event_ts_us[number] = answer.newest_event_ts_us
-        recording.epochs[number] = min((shard.epoch for shard in answer.version.shards), default=0)
+        recording.staleness_s[number] = respond.staleness_s
+        recording.newest_event_ts_us[number] = respond.newest_event_ts_us
+        recording.epochs[number] = min((shard.epoch for shard in respond.version.shards), default=0)
         with self._adding:
-            recording.models[answer.version.model] += 1
-            recording.unknown_ids += sum(answer.unknown_fids.values())
+            recording.models[respond.version.model] += 1
+            recording.unknown_ids += sum(respond.unknown_fids.values())
 
 
 def _cpu_s() -> float:

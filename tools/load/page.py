@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.cluster.verdict import Verdict
 from trilith.tools.load.open_loop import OK
 from trilith.tools.report import (
@@ -42,8 +42,8 @@ def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
         tiles=(
             Tile(
                 "Responses per second",
-                figures.rate(load.answered_per_s),
-                f"target {figures.rate(load.asked_per_s)}",
+                formatting.rate(load.answered_per_s),
+                f"target {formatting.rate(load.asked_per_s)}",
             ),
             Tile("Latency, p99", milliseconds(load.latency_ms.get("p99"))),
             Tile("Latency, p50", milliseconds(load.latency_ms.get("p50"))),
@@ -55,19 +55,19 @@ def load_page(recording: Recording, load: LoadSummary, title: str) -> Page:
             _distribution(recording),
             _staleness(timeline),
         ),
-        figures=tuple((name, str(value)) for name, value in load.as_json().items()),
+        metrics=tuple((name, str(value)) for name, value in load.as_json().items()),
     )
 
 
 def milliseconds(value: float | None) -> str:
     """Format a latency to three significant digits."""
-    return figures.UNKNOWN if value is None else f"{value:,.3g} ms"
+    return formatting.UNKNOWN if value is None else f"{value:,.3g} ms"
 
 
 class _Timeline:
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
-        self.is_answered: Bool = np.array(recording.statuses) == OK
+        self.is_responded: Bool = np.array(recording.statuses) == OK
         self.is_over: Bool = np.array(recording.statuses) != ""
         # A single request may be due at time 0.
         length_s = float(recording.due_s[-1]) or 1.0
@@ -95,7 +95,7 @@ def _latency(timeline: _Timeline) -> Plot:
         return lambda some: np.percentile(some, percent)
 
     lines = tuple(
-        timeline.of(latency_ms, timeline.is_answered, percentile(percent), color, f"p{percent:g}")
+        timeline.of(latency_ms, timeline.is_responded, percentile(percent), color, f"p{percent:g}")
         for color, percent in enumerate((50.0, 99.0, 100.0))
     )
     return Plot(
@@ -117,14 +117,14 @@ def _latency(timeline: _Timeline) -> Plot:
 
 def _rates(timeline: _Timeline) -> Plot:
     ones = np.ones(len(timeline.recording.due_s)) / timeline.step_s
-    asked = timeline.of(ones, timeline.is_over, np.sum, 0, "due")
-    failed = timeline.of(ones, timeline.is_over & ~timeline.is_answered, np.sum, 1, "failed")
+    requested = timeline.of(ones, timeline.is_over, np.sum, 0, "due")
+    failed = timeline.of(ones, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed")
     return Plot(
         "Requests per second",
         "Requests are counted at the time they were due.",
         line_chart(
             LineChart(
-                "Requests over time", SINCE_START, "requests/s", (asked, failed), from_zero=True
+                "Requests over time", SINCE_START, "requests/s", (requested, failed), from_zero=True
             )
         ),
         (("due", 0), ("failed", 1)),
@@ -142,7 +142,7 @@ def _distribution(recording: Recording) -> Plot:
 
 
 def _staleness(timeline: _Timeline) -> Plot:
-    line = timeline.of(timeline.recording.staleness_s, timeline.is_answered, np.max, 0, "oldest")
+    line = timeline.of(timeline.recording.staleness_s, timeline.is_responded, np.max, 0, "oldest")
     return Plot(
         "Age of the weights",
         "The age of the oldest weights that served a request in each interval.",

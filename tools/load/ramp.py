@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.tools.load.summary import LoadSummary, summarise
+from trilith.tools.load.summary import LoadSummary, summarize
 
 if TYPE_CHECKING:
     import threading
@@ -21,7 +21,7 @@ _MOST_STEPS = 30
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class RampStep:
     """A load test at one rate. `holds` is whether enough requests met their deadline."""
 
     rate_per_s: float
@@ -35,13 +35,13 @@ def ramp(
     first_per_s: float,
     wanted: float,
     stop: threading.Event,
-) -> list[Step]:
+) -> list[RampStep]:
     """Double the rate until a load test fails, then bisect. Return the steps in the order measured.
 
     `measure` runs one load test. `wanted` is the fraction of requests that must meet their deadline. A step
     that `stop` interrupts is omitted.
     """
-    steps: list[Step] = []
+    steps: list[RampStep] = []
     low = high = 0.0
     rate = first_per_s
     while len(steps) < _MOST_STEPS and not (low and high and high <= low * _CLOSE):
@@ -54,11 +54,11 @@ def ramp(
     return steps
 
 
-def step_of(rate_per_s: float, recording: Recording, wanted: float) -> Step:
-    load = summarise(recording)
-    return Step(rate_per_s, load.answered >= wanted * load.requests, recording, load)
+def step_of(rate_per_s: float, recording: Recording, wanted: float) -> RampStep:
+    load = summarize(recording)
+    return RampStep(rate_per_s, load.responded >= wanted * load.requests, recording, load)
 
 
-def best(steps: list[Step]) -> Step | None:
+def best(steps: list[RampStep]) -> RampStep | None:
     """Return the passing step with the highest rate, or None."""
     return max((one for one in steps if one.holds), key=lambda one: one.rate_per_s, default=None)

@@ -100,7 +100,7 @@ def _grouped(
 def _batches(path: str) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
     from trilith.ingest.sources.log_source import LogSource
-    from trilith.job.open_file import reader_of_everything
+    from trilith.job.open_file import all_columns_reader
 
     if Path(path).is_dir():
         stream = LogSource(Path(path), follow=False)
@@ -110,7 +110,7 @@ def _batches(path: str) -> Iterator[pa.RecordBatch]:
                     yield chunk.columns
         return
     for file in find_files(path):
-        for chunk in reader_of_everything(file).read(file, 0):
+        for chunk in all_columns_reader(file).read(file, 0):
             if chunk.columns.num_rows:
                 yield chunk.columns
 
@@ -126,10 +126,10 @@ def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
     first = next(found, None)
     if not isinstance(first, dict) or "candidates" not in first:
         return None
-    return _asked(file, _documents(file, text))
+    return _requested(file, _documents(file, text))
 
 
-def _asked(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
+def _requested(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
     for number, one in enumerate(documents):
         rows = one.get("candidates") if isinstance(one, dict) else None
         if not rows or not all(isinstance(row, dict) for row in rows):

@@ -58,7 +58,7 @@ class LoadSummary:
     driver_cpu: float
 
     @property
-    def answered(self) -> int:
+    def responded(self) -> int:
         return self.requests - sum(self.failed.values())
 
     @property
@@ -81,11 +81,11 @@ class LoadSummary:
         return {**asdict(self), "warning": self.warning or None}
 
 
-def summarise(recording: Recording) -> LoadSummary:
+def summarize(recording: Recording) -> LoadSummary:
     """Compute the metrics of all requests that were due before the test ended."""
     statuses = np.array(recording.statuses)
     due = statuses != ""
-    answered = statuses == OK
+    responded = statuses == OK
     sent = due & (statuses != UNSENT)
     lag_s = np.where(sent, recording.begun_s, recording.ended_s) - recording.due_s
     late = due & (lag_s > _LATE_S)
@@ -93,22 +93,22 @@ def summarise(recording: Recording) -> LoadSummary:
     seconds = float(np.max(recording.due_s, where=due, initial=0.0)) or recording.ended_at_s
     seconds = max(seconds, 1e-9)
     sent_s = max(float(np.max(recording.begun_s, where=sent, initial=0.0)), seconds)
-    failed = Counter(statuses[due & ~answered].tolist())
-    newest_us = recording.newest_event_ts_us[answered]
-    epochs = recording.epochs[answered]
-    n, answers = int(due.sum()), int(answered.sum())
+    failed = Counter(statuses[due & ~responded].tolist())
+    newest_us = recording.newest_event_ts_us[responded]
+    epochs = recording.epochs[responded]
+    n, answers = int(due.sum()), int(responded.sum())
     return LoadSummary(
         requests=n,
         seconds=seconds,
         asked_per_s=n / seconds,
         sent_per_s=int(sent.sum()) / sent_s,
         answered_per_s=answers
-        / max(float(np.max(recording.ended_s, where=answered, initial=0.0)), seconds),
-        latency_ms=percentiles((recording.ended_s - recording.due_s)[answered] * 1e3),
+        / max(float(np.max(recording.ended_s, where=responded, initial=0.0)), seconds),
+        latency_ms=percentiles((recording.ended_s - recording.due_s)[responded] * 1e3),
         failed=dict(failed.most_common()),
         faults=dict(recording.faults),
-        staleness_s=percentiles(recording.staleness_s[answered]),
-        event_age_s=percentiles((recording.sent_us[answered] - newest_us)[newest_us > 0] / 1e6),
+        staleness_s=percentiles(recording.staleness_s[responded]),
+        event_age_s=percentiles((recording.sent_us[responded] - newest_us)[newest_us > 0] / 1e6),
         newest_event_ts_us=int(newest_us[-1]) if answers else 0,
         models=dict(recording.models),
         epochs=(int(epochs.min()), int(epochs.max())) if answers else None,

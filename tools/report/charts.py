@@ -149,8 +149,10 @@ def _chart(label: str, spec: dict[str, Any] | None) -> str:
     """Return the HTML placeholder of a chart, or a note if `spec` is None. `label` is for screen readers."""
     if spec is None:
         return '<p class="nothing">nothing was measured</p>'
-    told = escape(json.dumps(spec, separators=(",", ":")))
-    return f'<div class="plot" role="img" aria-label="{escape(label)}" data-chart="{told}"></div>'
+    reported = escape(json.dumps(spec, separators=(",", ":")))
+    return (
+        f'<div class="plot" role="img" aria-label="{escape(label)}" data-chart="{reported}"></div>'
+    )
 
 
 def _format(value_format: str) -> dict[str, Any]:

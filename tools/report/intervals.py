@@ -18,7 +18,7 @@ MOST_INTERVALS = 14
 
 
 @dataclass(frozen=True, slots=True)
-class Interval:
+class ConfidenceInterval:
     """A value with its two-sided margin, if known. `color` indexes the page's palette."""
 
     name: str
@@ -27,7 +27,7 @@ class Interval:
     color: int
 
 
-def interval_chart(intervals: Sequence[Interval], label: str, x_label: str) -> str:
+def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label: str) -> str:
     """Return the first MOST_INTERVALS intervals as SVG. `label` is for screen readers."""
     shown = intervals[:MOST_INTERVALS]
     if not shown:

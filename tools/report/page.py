@@ -23,11 +23,11 @@ Legend = tuple[tuple[str, int], ...]
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """One headline metric. `note` gives a reference value, and `good` is None if there is no threshold."""
+    """One headline metric. `record` gives a reference value, and `good` is None if there is no threshold."""
 
     name: str
     value: str
-    note: str = ""
+    record: str = ""
     good: bool | None = None
 
 
@@ -52,13 +52,13 @@ class DataTable:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A report. `figures` lists all metrics as (name, value), and `sources` collapsed texts as (title, text)."""
+    """A report. `metrics` lists all metrics as (name, value), and `sources` collapsed texts as (title, text)."""
 
     title: str
     subtitle: str
     tiles: tuple[Tile, ...]
     plots: tuple[Plot, ...]
-    figures: tuple[tuple[str, str], ...]
+    metrics: tuple[tuple[str, str], ...]
     sources: tuple[tuple[str, str], ...] = ()
     verdict: Verdict | None = None
     tables: tuple[DataTable, ...] = ()
@@ -71,7 +71,7 @@ def render_page(page: Page) -> str:
     tables = "".join(map(_table, page.tables))
     rows = "".join(
         f"<tr><th scope=row>{escape(name)}</th><td>{escape(value)}</td></tr>"
-        for name, value in page.figures
+        for name, value in page.metrics
     )
     sources = "".join(
         f"<details><summary>{escape(title)}</summary><pre>{escape(text)}</pre></details>"
@@ -131,10 +131,10 @@ def _verdict(verdict: Verdict | None) -> str:
 
 def _tile(tile: Tile) -> str:
     state, sign = _state(tile.good)
-    note = f"<small>{sign}{escape(tile.note)}</small>" if tile.note else ""
+    record = f"<small>{sign}{escape(tile.record)}</small>" if tile.record else ""
     return (
         f'<div class="tile{state}"><span>{escape(tile.name)}</span>'
-        f"<strong>{escape(tile.value)}</strong>{note}</div>"
+        f"<strong>{escape(tile.value)}</strong>{record}</div>"
     )
 
 

@@ -82,7 +82,7 @@ class RunHistory:
         self._every = 1
         self._seen = 0
 
-    def note(self, progress: RunProgress) -> None:
+    def record(self, progress: RunProgress) -> None:
         if self._seen % self._every == 0:
             self._looks.append(progress)
         self._seen += 1

@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from trilith.base import formatting as figures
+from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.verdict import CAPTION, HEADINGS, label_figures, label_row, worth_of_freshness
+from trilith.cluster.verdict import CAPTION, HEADINGS, describe_freshness, label_metrics, label_row
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
 
@@ -46,7 +46,7 @@ def run_page(
         tiles=run_tiles(run) if tiles is None else tiles,
         plots=run_plots(run) if plots is None else plots,
         tables=(*_label_table(run), *_group_tables(run), *_quarantine_table(run)),
-        figures=tuple(
+        metrics=tuple(
             (name, shown(name, value))
             for name, value in found.items()
             if isinstance(value, int | float) and not isinstance(value, bool)
@@ -62,7 +62,7 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
     return (
         *(_rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)),
-        Tile("Examples", f"{final.examples:,}", figures.rate(per_s)),
+        Tile("Examples", f"{final.examples:,}", formatting.rate(per_s)),
         Tile(
             "Rows",
             f"{final.rows:,}",
@@ -77,20 +77,20 @@ def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
     return (
         Tile(
             "Log loss",
-            figures.metric(total.log_loss),
-            f"base-rate baseline: {figures.metric(total.base_rate_log_loss)}",
+            formatting.metric(total.log_loss),
+            f"base-rate baseline: {formatting.metric(total.base_rate_log_loss)}",
             None if total.normalized_entropy is None else total.normalized_entropy < 1,
         ),
         Tile(
             "Normalized entropy",
-            figures.metric(total.normalized_entropy),
+            formatting.metric(total.normalized_entropy),
             "log loss / baseline log loss",
         ),
         *freshness_tile(run),
         *_order_tiles(run, total),
         Tile(
             "Calibration",
-            figures.metric(total.calibration, 3),
+            formatting.metric(total.calibration, 3),
             "1 is perfect",
             None if total.calibration is None else abs(total.calibration - 1) <= _CALIBRATED_WITHIN,
         ),
@@ -98,19 +98,21 @@ def _rate_tiles(run: Run, total: MetricSummary) -> tuple[Tile, ...]:
 
 
 def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...]:
-    mean, share = total.click_rate or 0.0, total.share_of_guessing
+    mean, share = total.click_rate or 0.0, total.share_of_baseline
     return (
         Tile(
             "Root mean squared error",
-            figures.amount(errors.rmse),
-            f"mean baseline: {figures.amount(errors.of_guessing(mean))}",
+            formatting.amount(errors.rmse),
+            f"mean baseline: {formatting.amount(errors.of_baseline(mean))}",
             None if share is None else share < 1,
         ),
-        Tile("Mean absolute error", figures.amount(errors.mean_absolute), "in units of the label"),
+        Tile(
+            "Mean absolute error", formatting.amount(errors.mean_absolute), "in units of the label"
+        ),
         Tile(
             "Mean prediction",
-            figures.amount(total.mean_prediction),
-            f"mean label: {figures.amount(mean)}",
+            formatting.amount(total.mean_prediction),
+            f"mean label: {formatting.amount(mean)}",
         ),
     )
 
@@ -118,14 +120,14 @@ def _number_tiles(total: MetricSummary, errors: NumberErrors) -> tuple[Tile, ...
 def freshness_tile(run: Run) -> list[Tile]:
     """Return a tile with the live model's gain over a frozen copy, if that was measured."""
     freshness = run.metrics.freshness()
-    if freshness is None or worth_of_freshness(freshness) is None:
+    if freshness is None or describe_freshness(freshness) is None:
         return []
     age = format_duration(freshness.frozen_s)
     return [
         Tile(
             f"Gain from {age} freshness",
-            figures.metric(freshness.gain),
-            f"log loss; frozen {age}: {figures.metric(freshness.frozen.log_loss)}",
+            formatting.metric(freshness.gain),
+            f"log loss; frozen {age}: {formatting.metric(freshness.frozen.log_loss)}",
         )
     ]
 
@@ -134,33 +136,37 @@ def _order_tiles(run: Run, total: MetricSummary) -> list[Tile]:
     """Return tiles for AUC and the ranking metrics, with the recent-clicks baseline if it was measured."""
     ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
     if plain is None:
-        tiles = [Tile("AUC", figures.metric(total.auc), "random: 0.5")]
+        tiles = [Tile("AUC", formatting.metric(total.auc), "random: 0.5")]
     else:
         tiles = [_beside("AUC", total.auc, plain.rule, plain.auc)]
     if ranking is None:
         return tiles
-    others = f"NDCG@{ranking.k} {figures.metric(ranking.ndcg)}, MRR {figures.metric(ranking.mrr)}"
+    others = (
+        f"NDCG@{ranking.k} {formatting.metric(ranking.ndcg)}, MRR {formatting.metric(ranking.mrr)}"
+    )
     name = "GAUC, within impressions"
     if plain is None:
-        return [*tiles, Tile(name, figures.metric(ranking.gauc), others)]
+        return [*tiles, Tile(name, formatting.metric(ranking.gauc), others)]
     return [
         *tiles,
         _beside(name, ranking.gauc, plain.rule, plain.gauc),
         Tile(
-            f"NDCG@{ranking.k}", figures.metric(ranking.ndcg), f"MRR {figures.metric(ranking.mrr)}"
+            f"NDCG@{ranking.k}",
+            formatting.metric(ranking.ndcg),
+            f"MRR {formatting.metric(ranking.mrr)}",
         ),
     ]
 
 
 def _beside(name: str, own: float | None, rule: str, other: float | None) -> Tile:
     is_better = None if own is None or other is None else own > other
-    return Tile(name, figures.metric(own), f"by {rule}: {figures.metric(other)}", is_better)
+    return Tile(name, formatting.metric(own), f"by {rule}: {formatting.metric(other)}", is_better)
 
 
 def _subtitle(run: Run) -> str:
     windows = run.metrics.windows()
     total = run.metrics.totals()
-    text = f"Trained on {figures.count(run.final.examples, 'example')}"
+    text = f"Trained on {formatting.count(run.final.examples, 'example')}"
     if total.errors is None and total.click_rate is not None:
         text += f", {100 * total.click_rate:.3g} % of them positive"
     if windows and run.record_us is None:
@@ -173,7 +179,7 @@ def _day(ts_us: int) -> str:
 
 
 def _label_table(run: Run) -> list[DataTable]:
-    labels = label_figures(run.metrics)
+    labels = label_metrics(run.metrics)
     if not labels:
         return []
     rows = tuple((name, *label_row(found)) for name, found in labels.items())
@@ -190,7 +196,7 @@ def _group_tables(run: Run) -> list[DataTable]:
         worse = frozenset(
             number
             for number, metrics in enumerate(groups.values())
-            if metrics.share_of_guessing is not None and metrics.share_of_guessing >= 1
+            if metrics.share_of_baseline is not None and metrics.share_of_baseline >= 1
         )
         guess = "rate" if run.metrics.totals().errors is None else "mean"
         headings = _GROUP_HEADINGS if guess == "rate" else _NUMBER_HEADINGS
@@ -214,20 +220,20 @@ def _group_tables(run: Run) -> list[DataTable]:
 def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
     errors, mean = metrics.errors, metrics.click_rate
     if errors is not None and mean is not None:
-        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_guessing(mean))
+        found = (mean, metrics.mean_prediction, errors.rmse, errors.of_baseline(mean))
         return (
             f"{metrics.examples:,}",
-            *map(figures.amount, found),
-            figures.amount(errors.mean_absolute),
+            *map(formatting.amount, found),
+            formatting.amount(errors.mean_absolute),
         )
     return (
         f"{metrics.examples:,}",
-        figures.metric(metrics.click_rate, 3),
-        figures.metric(metrics.log_loss),
-        figures.metric(metrics.base_rate_log_loss),
-        figures.metric(metrics.normalized_entropy, 3),
-        figures.metric(metrics.auc),
-        figures.metric(metrics.calibration, 3),
+        formatting.metric(metrics.click_rate, 3),
+        formatting.metric(metrics.log_loss),
+        formatting.metric(metrics.base_rate_log_loss),
+        formatting.metric(metrics.normalized_entropy, 3),
+        formatting.metric(metrics.auc),
+        formatting.metric(metrics.calibration, 3),
     )
 
 
@@ -243,9 +249,9 @@ def _quarantine_table(run: Run) -> list[DataTable]:
 def shown(name: str, value: object) -> str:
     """Format a value according to the unit suffix of its name."""
     if value is None:
-        return figures.UNKNOWN
+        return formatting.UNKNOWN
     if isinstance(value, int):
-        return figures.instant(value) if name.endswith("_ts_us") else f"{value:,}"
+        return formatting.instant(value) if name.endswith("_ts_us") else f"{value:,}"
     if not isinstance(value, float):
         return str(value)
     if name.endswith("_per_s"):

@@ -61,7 +61,7 @@ def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
 
 def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, _rmse, 0)
-    mean = _series("mean baseline", run, points, _rmse_of_guessing, 1)
+    mean = _series("mean baseline", run, points, _rmse_of_baseline, 1)
     return Plot(
         "Error against the mean baseline",
         "Root mean squared error; each example is predicted before it is trained on. The dashed line "
@@ -86,10 +86,10 @@ def _rmse(metrics: MetricSummary) -> float | None:
     return None if metrics.errors is None else metrics.errors.rmse
 
 
-def _rmse_of_guessing(metrics: MetricSummary) -> float | None:
+def _rmse_of_baseline(metrics: MetricSummary) -> float | None:
     if metrics.errors is None or metrics.click_rate is None:
         return None
-    return metrics.errors.of_guessing(metrics.click_rate)
+    return metrics.errors.of_baseline(metrics.click_rate)
 
 
 def freshness_plot(run: Run) -> list[Plot]:

@@ -12,7 +12,7 @@ from trilith.model.assemble import select
 from trilith.model.batch import Batch
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.slates import run_bounds
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class ExampleReader:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        named = self._features.asked_columns if self._explode is None else self._explode.columns
+        named = self._features.request_columns if self._explode is None else self._explode.columns
         time = () if self._event_time is None else (self._event_time.column,)
         return tuple(dict.fromkeys([*named, *time, *self.slate_columns]))
 
@@ -117,7 +117,7 @@ class ExampleReader:
             of_time = ((at, mistimed.get(row)) for at, row in enumerate(rows.tolist()))
             unusable |= {at: reason for at, reason in of_time if reason is not None}
         columns, _ = self._features.with_computed(columns)
-        extracted = self._features.extract(columns, times, asked=True)
+        extracted = self._features.extract(columns, times, requested=True)
         for at, found in extracted.rejections.items():
             unusable.setdefault(at, found.reason)
         usable, slates = np.delete(np.arange(extracted.size), list(unusable)), None
@@ -129,7 +129,7 @@ class ExampleReader:
             earliest = np.repeat(np.minimum.reduceat(times[usable], slates[:-1]), np.diff(slates))
             if (earliest != times[usable]).any():
                 times[usable] = earliest
-                extracted = self._features.extract(columns, times, asked=True)
+                extracted = self._features.extract(columns, times, requested=True)
         batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
         return Examples(
             columns=columns,
@@ -148,7 +148,7 @@ class ExampleReader:
         now = np.full(columns.num_rows, self._now_us, dtype=np.int64)
         if self._event_time is None:
             return now, {}
-        rows = Rows(columns, now, self._features.missing)
+        rows = InputRows(columns, now, self._features.missing)
         times = self._event_time.extract(rows)
         if self._has_real_dates:
             problem = "falls in 1970, long before the model's events; write it in the unit or format of the job's event_time"
@@ -164,5 +164,5 @@ def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeS
     spec = examples.explode
     if spec is None or next(iter(spec.lists.values())) not in available:
         return None
-    repeated = tuple(name for name in spec.repeated if name in examples.features.asked_columns)
+    repeated = tuple(name for name in spec.repeated if name in examples.features.request_columns)
     return replace(spec, positive_in=None, positive_at=None, repeated=repeated)

@@ -56,7 +56,7 @@ class ServedScorer:
         self._client = client
         features = plan.examples.features
         self._fields = sorted(input_fields(features))
-        self._asked = features.asked_columns
+        self._requested = features.request_columns
         self._clocks = [one.name for one in features.with_fids if one.reads == "time"]
         served = client.get_model()
         if {field.name for field in served.features} != set(self._fields):
@@ -76,7 +76,7 @@ class ServedScorer:
             ]
         else:
             parts = np.split(np.arange(len(examples.usable)), examples.slates[1:-1])
-        scores = np.concatenate([self._ask(examples, part) for part in parts])
+        scores = np.concatenate([self._request(examples, part) for part in parts])
         return scores[np.argsort(np.concatenate(parts))]
 
     def _alike(self, examples: Examples) -> list[I64]:
@@ -88,14 +88,14 @@ class ServedScorer:
         group = group.reshape(-1)
         return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
 
-    def _ask(self, examples: Examples, part: I64) -> F32:
+    def _request(self, examples: Examples, part: I64) -> F32:
         """Predict some of the usable examples. Halve a request that is too large, or raise RunError if it is a slate."""
         if len(part) > self._most:
             raise _too_large(len(part), "serve.max_candidates")
         rows = examples.usable[part]
         candidates: dict[str, Any] = {
             name: [python_value(examples.columns.column(name)[row]) for row in rows.tolist()]
-            for name in self._asked
+            for name in self._requested
         }
         at_us = int(examples.event_ts_us[rows[0]])
         try:
@@ -109,7 +109,7 @@ class ServedScorer:
                 raise _too_large(len(part), "serve.max_message_bytes") from error
             half = len(part) // 2
             return np.concatenate(
-                [self._ask(examples, part[:half]), self._ask(examples, part[half:])]
+                [self._request(examples, part[:half]), self._request(examples, part[half:])]
             )
         return _scores(self.last)
 
@@ -121,7 +121,7 @@ def _too_large(size: int, limit: str) -> RunError:
     )
 
 
-def _scores(answer: Prediction) -> F32:
-    if not answer.heads:
-        return answer.probabilities
-    return np.stack(list(answer.heads.values()), axis=1)
+def _scores(respond: Prediction) -> F32:
+    if not respond.heads:
+        return respond.probabilities
+    return np.stack(list(respond.heads.values()), axis=1)

@@ -9,20 +9,21 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.given_events import GivenEvents
+from trilith.api.iterable_events import IterableEvents
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, parse_job, resolve
+from trilith.job import load_job, parse_job
 from trilith.job.plan import with_options
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from trilith.cluster.progress import RunProgress
-    from trilith.job.job_file import Job as CheckedJob
+    from trilith.job.job_file import LoadedJob as CheckedJob
 
     Events = Iterable[Mapping[str, Any]]
 
@@ -58,7 +59,7 @@ class Job:
         """
         with _log_of(events) as folder:
             if events is not None and folder is not None:
-                given = GivenEvents(islice(events, max_examples), folder, SystemClock())
+                given = IterableEvents(islice(events, max_examples), folder, SystemClock())
                 try:
                     given.write()
                 finally:
@@ -85,7 +86,7 @@ class Job:
             job = self._checked(folder)
             given = None
             if events is not None and folder is not None:
-                given = GivenEvents(events, folder, SystemClock())
+                given = IterableEvents(events, folder, SystemClock())
             plan = resolve(job, follow=True)
             with Loop(plan, given, actions=plan.actions) as loop:
                 yield loop

@@ -18,13 +18,13 @@ from trilith.job.warmup import warm_up
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.api.given_events import GivenEvents
+    from trilith.api.iterable_events import IterableEvents
     from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.worker.ledger import BatchObserver
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
-_LOOK_S = 0.02
+_POLL_S = 0.02
 
 
 class Loop(Client):
@@ -40,7 +40,7 @@ class Loop(Client):
     def __init__(
         self,
         plan: Plan,
-        given: GivenEvents | None = None,
+        given: IterableEvents | None = None,
         *,
         actions: str = "actions",
         on_progress: Callable[[RunProgress], None] | None = None,
@@ -60,13 +60,13 @@ class Loop(Client):
                     serve=True,
                     on_progress=on_progress,
                     on_batch=on_batch,
-                    say=say,
+                    notify=say,
                     prepare=lambda: warm_up(plan),
                 )
             )
             self._run.start_servers()
             if given is not None:
-                given.write_beside()
+                given.write_in_background()
             events_at, own = self._run.events_address, plan.serve
             super().__init__(
                 self._run.addresses,
@@ -78,7 +78,7 @@ class Loop(Client):
                 actions=actions,
                 clock=clock,
             )
-            self._thread = threading.Thread(target=self._learn, name="loop", daemon=True)
+            self._thread = threading.Thread(target=self._train, name="loop", daemon=True)
             self._thread.start()
             stack.pop_all()
 
@@ -122,7 +122,7 @@ class Loop(Client):
         while (progress := self.progress).examples < examples:
             if clock.monotonic_s() > until_s:
                 raise TimeoutError(f"timed out at {progress.examples:,} of {examples:,} examples")
-            self._stop.wait(_LOOK_S)
+            self._stop.wait(_POLL_S)
         return progress
 
     def close(self) -> None:
@@ -138,7 +138,7 @@ class Loop(Client):
             self._thread.join()
             self._run.close()
 
-    def _learn(self) -> None:
+    def _train(self) -> None:
         try:
             self._run.run(self._stop, hold=True)
         except BaseException as error:  # noqa: BLE001  # raised to whoever asks next

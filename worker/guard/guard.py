@@ -10,19 +10,19 @@ import msgpack
 import numpy as np
 
 from trilith.worker.errors import GuardError
-from trilith.worker.guard.figures import OF_MODEL, FigureSet, told
-from trilith.worker.guard.history import History
+from trilith.worker.guard.history import GuardBaseline
 from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.rates import RateGuard, usual_rate
 from trilith.worker.guard.season import pack, unpack
 from trilith.worker.guard.settings import GuardSection
+from trilith.worker.guard.window_metrics import OF_MODEL, MetricSet, describe_anomaly
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64
-    from trilith.worker.guard.figures import Figures
     from trilith.worker.guard.observation import ObservedColumns
+    from trilith.worker.guard.window_metrics import WindowMetrics
 
 # An alarm requires a change above all of these: multiples of the sampling noise, of the spread of recent
 # windows, and of the largest change in a good window, and the metric's minimum change (figures.py).
@@ -52,7 +52,7 @@ class Alarm:
     usual: float
 
     def __str__(self) -> str:
-        return told(self.figure, self.value, self.usual)
+        return describe_anomaly(self.figure, self.value, self.usual)
 
 
 class Guard:
@@ -67,8 +67,8 @@ class Guard:
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
         self.has_bad_data = True
-        self._set = FigureSet(columns)
-        self._history = History(self._set)
+        self._set = MetricSet(columns)
+        self._history = GuardBaseline(self._set)
         self._rates = RateGuard()
         self._window_us = round(self.settings.window_s * 1e6)
         self._nothing = Observation.empty(columns)
@@ -138,7 +138,7 @@ class Guard:
             # An accepted anomaly must not widen the range of good windows.
             away = judged.away if not self._is_accepting else np.zeros_like(judged.away)
             passed_s = (number - max(self._learned, self._first)) * window_s
-            history.learn(begin_us, passed_s, together, judged.figures, away)
+            history.learn(begin_us, passed_s, together, judged.metrics, away)
             self._learned = number
         return ()
 
@@ -168,12 +168,12 @@ class Guard:
         return seen.sample / (1 + (self._history.clump - 1) * share)
 
     def _judge(self, begin_us: int, seen: Observation) -> _Judged:
-        history, figures = self._history, self._set
-        now = figures.of(seen, history.shares_at(begin_us))
-        usual = history.figures.usual(begin_us)
-        change = (figures.comparable(now.values) - figures.comparable(usual)) / history.units
-        change[:, ~figures.rises] = np.minimum(change[:, ~figures.rises], 0.0)
-        change[:, ~figures.falls] = np.maximum(change[:, ~figures.falls], 0.0)
+        history, metrics = self._history, self._set
+        now = metrics.of(seen, history.shares_at(begin_us))
+        usual = history.metrics.usual(begin_us)
+        change = (metrics.comparable(now.values) - metrics.comparable(usual)) / history.units
+        change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
+        change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
         # Compare with the nearest baseline.
         each = np.where(np.isnan(change), np.inf, np.abs(change))
         nearest = np.take_along_axis(usual, each.argmin(axis=0)[None], axis=0)[0]
@@ -181,21 +181,21 @@ class Guard:
         away[np.isinf(away)] = 0.0
         # With few visitors, one of them may have sent most examples.
         visitors = max(self._visitors(seen), 1.0)
-        least = figures.least + figures.clumps / np.sqrt(visitors)
+        least = metrics.least + metrics.overdispersion / np.sqrt(visitors)
         limit = np.maximum(least, _BY_SPREAD * history.spread)
         limit = np.maximum(limit, _BY_LARGEST * history.largest.values)
         # A visitor's examples are correlated in only some metrics. Metrics that are usually 0 assume the
         # worst.
         alike = max(seen.sample, 1.0) / visitors
         noise = now.noise * np.sqrt(
-            np.where(figures.rises, np.minimum(history.scatter, alike), alike)
+            np.where(metrics.rises, np.minimum(history.scatter, alike), alike)
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
-        out = (away > limit) & (by_chance > _BY_CHANCE) & figures.counts(usual[0])
+        out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.counts(usual[0])
         # Some metrics finish their warm-up later than others.
         out &= history.ages_s >= self.settings.warm_up_s - self.settings.window_s
         alarms = tuple(
-            Alarm(figures.names[at], float(now.values[at]), float(nearest[at]))
+            Alarm(metrics.names[at], float(now.values[at]), float(nearest[at]))
             for at in np.flatnonzero(out)
         )
         beyond = np.nan_to_num(np.maximum(away - 2 * noise / history.units, 0.0))
@@ -231,7 +231,7 @@ class _Judged:
     """A window's alarms, its metrics, and each metric's distance from the baseline beyond noise."""
 
     alarms: tuple[Alarm, ...]
-    figures: Figures
+    metrics: WindowMetrics
     away: F64
 
 

@@ -7,18 +7,26 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.worker.errors import GuardError
-from trilith.worker.guard.clumps import Clumps, moved_median
-from trilith.worker.guard.figures import moments_of
-from trilith.worker.guard.largest import Largest
+from trilith.worker.guard.largest import LargestDeviations
 from trilith.worker.guard.observation import BUCKETS
-from trilith.worker.guard.season import HOUR_US, HOURS, Season, hours_near, median, pack, unpack
+from trilith.worker.guard.overdispersion import Overdispersion, moved_median
+from trilith.worker.guard.season import (
+    HOUR_US,
+    HOURS,
+    SeasonalBaseline,
+    hours_near,
+    median,
+    pack,
+    unpack,
+)
+from trilith.worker.guard.window_metrics import moments_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64
-    from trilith.worker.guard.figures import Figures, FigureSet
     from trilith.worker.guard.observation import Observation
+    from trilith.worker.guard.window_metrics import MetricSet, WindowMetrics
 
 # Per-window update rates of the long-term, recent and hourly value distributions.
 _LONG_WEIGHT, _RECENT_WEIGHT, _HOUR_WEIGHT = 0.01, 0.25, 0.1
@@ -28,7 +36,7 @@ _LEAST_NOISE = 1e-12
 _ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
 
 
-class History:
+class GuardBaseline:
     """The baseline learned from good windows. Plain arrays have one float64 per metric.
 
     figures, examples: Seasonal baselines of the metrics and the example count. largest: Largest deviations.
@@ -37,18 +45,18 @@ class History:
     scatter: The variance between neighboring windows over the sampling variance. noise: The latest window's.
     """
 
-    def __init__(self, figures: FigureSet) -> None:
-        self._set = figures
-        columns = len(figures.columns.names)
-        self.figures = Season(len(figures.names))
-        self.examples = Season(1)
-        self.largest = Largest(len(figures.names))
-        self.ages_s: F64 = np.zeros(len(figures.names))
-        self.spread: F64 = np.zeros(len(figures.names))
-        self.units: F64 = np.ones(len(figures.names))
-        self._clumps = Clumps()
-        self.scatter: F64 = np.ones(len(figures.names))
-        self.noise: F64 = np.full(len(figures.names), np.nan)
+    def __init__(self, metrics: MetricSet) -> None:
+        self._set = metrics
+        columns = len(metrics.columns.names)
+        self.metrics = SeasonalBaseline(len(metrics.names))
+        self.examples = SeasonalBaseline(1)
+        self.largest = LargestDeviations(len(metrics.names))
+        self.ages_s: F64 = np.zeros(len(metrics.names))
+        self.spread: F64 = np.zeros(len(metrics.names))
+        self.units: F64 = np.ones(len(metrics.names))
+        self._overdispersion = Overdispersion()
+        self.scatter: F64 = np.ones(len(metrics.names))
+        self.noise: F64 = np.full(len(metrics.names), np.nan)
         # The long-term, recent and 24 hourly distributions, and the window count of each.
         self.shares: F64 = np.zeros((2 + HOURS, columns, BUCKETS, 2))
         self.seen: F64 = np.zeros(2 + HOURS)
@@ -61,29 +69,29 @@ class History:
     @property
     def clump(self) -> float:
         """The estimated number of examples per visitor."""
-        return self._clumps.size
+        return self._overdispersion.size
 
     def count(self, begin_us: int, examples: float) -> None:
-        self._clumps.count(examples, self.examples.recent[:, 0])
+        self._overdispersion.count(examples, self.examples.recent[:, 0])
         self.examples.learn(begin_us, np.array([examples]))
 
     def _spread(self) -> F64:
-        recent = self._set.comparable(self.figures.recent)
+        recent = self._set.comparable(self.metrics.recent)
         found: F64 = 1.4826 * median(np.abs(recent - median(recent)))
         return np.nan_to_num(found) / self.units
 
     def learn(
-        self, begin_us: int, passed_s: float, seen: Observation, now: Figures, away: F64
+        self, begin_us: int, passed_s: float, seen: Observation, now: WindowMetrics, away: F64
     ) -> None:
         """Add a good window, `passed_s` of event time after the previous one.
 
         `now` holds its metrics, and `away` their distances from the baseline beyond noise.
         """
         by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
-        squares = (now.values - self.figures.recent[0]) ** 2 / by_chance
+        squares = (now.values - self.metrics.recent[0]) ** 2 / by_chance
         self.scatter = moved_median(self.scatter, squares, self.seen[0] + 1)
         self.noise = now.noise
-        self.figures.learn(begin_us, now.values)
+        self.metrics.learn(begin_us, now.values)
         self.ages_s += np.where(np.isnan(now.values), 0.0, passed_s)
         self.spread = self._spread()
         self.largest.learn(away, passed_s)
@@ -101,9 +109,9 @@ class History:
     def to_dict(self) -> dict[str, Any]:
         return {
             "names": list(self._set.names),
-            "figures": self.figures.to_dict(),
+            "figures": self.metrics.to_dict(),
             "examples": self.examples.to_dict(),
-            "clumps": pack(self._clumps.state),
+            "clumps": pack(self._overdispersion.state),
             "largest": pack(self.largest.values),
             **{name: pack(getattr(self, name)) for name in _ARRAYS},
         }
@@ -113,10 +121,10 @@ class History:
         if state.get("names") != list(self._set.names):
             raise GuardError("the saved baseline is for different columns")
         try:
-            self.figures.load(state["figures"])
+            self.metrics.load(state["figures"])
             self.examples.load(state["examples"])
             self.largest.values = unpack(state["largest"], self.largest.values)
-            self._clumps.state = unpack(state["clumps"], self._clumps.state)
+            self._overdispersion.state = unpack(state["clumps"], self._overdispersion.state)
             for name in _ARRAYS:
                 setattr(self, name, unpack(state[name], getattr(self, name)))
             self.spread = self._spread()

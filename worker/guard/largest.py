@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _FORGOTTEN_S = 14 * 86_400.0
 
 
-class Largest:
+class LargestDeviations:
     """A decaying maximum per metric. A window counts only after another good one, as bad data may start in it."""
 
     def __init__(self, width: int) -> None:

@@ -188,7 +188,7 @@ class StreamObserver:
         labels = np.concatenate([one.labels for one in waiting]).astype(np.float64)
         predictions = np.concatenate([one.predictions for one in waiting]).astype(np.float64)
         known = np.isfinite(labels) & np.isfinite(predictions)
-        is_new = self._known_ids.note(fids)
+        is_new = self._known_ids.record(fids)
         remembers = self._clock_us - self._since_us >= self._memory_us
         first, last = int(windows[0]), int(windows[-1])
         for number in (first,) if first == last else np.unique(windows).tolist():
@@ -248,7 +248,7 @@ class _KnownIds:
         self._places: I32 = np.zeros(len(self._new), np.int32)
         self._marks = 0
 
-    def note(self, fids: U64) -> Bool:
+    def record(self, fids: U64) -> Bool:
         """Mark feature IDs as seen, and return a mask of those that were new."""
         at = (fids * _OTHER_SPREAD >> _TO_MARK).astype(np.int64)
         is_marked = self._new[at]

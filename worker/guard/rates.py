@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.worker.guard.largest import Largest
+from trilith.worker.guard.largest import LargestDeviations
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
-    from trilith.worker.guard.season import Season
+    from trilith.worker.guard.season import SeasonalBaseline
 
 # The tolerated factors below and above the usual rate, as logarithms.
 _RARELY, _OFTEN = float(np.log(12.0)), float(np.log(7.0))
@@ -50,7 +50,7 @@ class _Counted(NamedTuple):
     most: float
 
 
-def usual_rate(examples: Season, at_us: int) -> UsualRate:
+def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
     """Return the usual rate at a time, given the example counts of good windows."""
     usual = examples.usual(at_us)[:, 0]
     if np.isnan(usual).all():
@@ -66,7 +66,7 @@ class RateGuard:
     """
 
     def __init__(self) -> None:
-        self.largest = Largest(2)
+        self.largest = LargestDeviations(2)
         self.clump = 1.0
         self._windows: deque[_Counted] = deque(maxlen=_MOST_WINDOWS)
         # When an example last arrived, in windows, and that window's count at the time.

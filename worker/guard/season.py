@@ -15,7 +15,7 @@ HOUR_US = 3_600_000_000
 HOURS, _DAYS, _RECENT = 24, 7, 12
 
 
-class Season:
+class SeasonalBaseline:
     """The medians of `width` metrics over the latest windows and per UTC hour of the last week. NaN is
     unknown.
 

@@ -28,7 +28,7 @@ class _Source:
     windows: dict[int, Observation] = field(default_factory=dict)
 
 
-class StreamWindows:
+class GuardWindows:
     """The sum of all workers' observations. A window closes when all workers have passed it.
 
     A lagging worker is waited for by at most one window. While workers wait for records, time still advances.
@@ -48,7 +48,7 @@ class StreamWindows:
         self._sources.clear()
         self._next = number
 
-    def note(self, source: Hashable, observed: Observed) -> None:
+    def record(self, source: Hashable, observed: Observed) -> None:
         known = self._sources.setdefault(source, _Source())
         if observed.clock_us != known.clock_us:
             known.clock_us, known.quiet_us = observed.clock_us, 0

@@ -1,1 +1,1 @@
-"""Kernels of the package worker: plain loops over plain arrays."""
+"""Numba kernels for training metrics: losses, ranking and the popularity baseline."""

@@ -8,8 +8,8 @@ import numpy as np
 
 from trilith.base.arrays import F32, I32, I64, U32, U64, Bool, Int
 from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.ps.kernels.counters import LAST, CounterLayout, count, reach
 from trilith.ps.kernels.intrinsics import load
-from trilith.ps.kernels.tallies import LAST, TallyLayout, count, reach
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 # Smoothing: the global CTR counts as this many views of each item.
@@ -38,7 +38,9 @@ def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
 
 
 @inlined
-def _lately(rows: U32, row: Int, tick: Int, outcome: Int, layout: TallyLayout, panes: I64) -> float:
+def _lately(
+    rows: U32, row: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64
+) -> float:
     """Return the count of an outcome in the window that ends at `tick`."""
     at = row * layout.width
     last = np.int64(load(rows, at + LAST))
@@ -65,27 +67,27 @@ def _bin(logarithm: float) -> int:
 @kernel
 def score_by_clicks(
     places: I64,
-    pages: I64,
+    slates: I64,
     ticks: I64,
     clicked: Bool,
     weights: I64,
     rows: U32,
     before: U32,
-    layout: TallyLayout,
+    layout: CounterLayout,
     panes: I64,
     scores: F32,
     histogram: I64,
 ) -> None:
     """Score items by their clicks and CTR before each slate, then count the slate's outcomes.
 
-    places: int64[n], each item's row, or -1. Row 0 counts all items. pages: int64[p + 1], slate offsets.
-    ticks, weights: int64[n]. rows: uint32[u * width] (ps.kernels.tallies), updated in place. before: Like
+    places: int64[n], each item's row, or -1. Row 0 counts all items. slates: int64[p + 1], slate offsets.
+    ticks, weights: int64[n]. rows: uint32[u * width] (ps.kernels.counters), updated in place. before: Like
         rows, with other workers' counts, or empty. scores: float32[2, n]. histogram: int64[2, 2, BINS], by
         score, click and bin.
     """
     has_before = len(before) > 0
-    for page in range(len(pages) - 1):
-        begin, end = pages[page], pages[page + 1]
+    for slate in range(len(slates) - 1):
+        begin, end = slates[slate], slates[slate + 1]
         if begin == end:
             continue
         tick = ticks[begin]
@@ -109,14 +111,14 @@ def score_by_clicks(
             histogram[0, kind, _bin(math.log1p(clicks))] += weights[i]
             histogram[1, kind, _bin(math.log(rate) + BINS / _PER_STEP)] += weights[i]
         for i in range(begin, end):
-            _note(rows, 0, ticks[i], clicked[i], layout, panes)
+            _record(rows, 0, ticks[i], clicked[i], layout, panes)
             if places[i] >= 0:
-                _note(rows, places[i], ticks[i], clicked[i], layout, panes)
+                _record(rows, places[i], ticks[i], clicked[i], layout, panes)
 
 
 @inlined
-def _note(
-    rows: U32, row: Int, tick: Int, is_clicked: bool, layout: TallyLayout, panes: I64
+def _record(
+    rows: U32, row: Int, tick: Int, is_clicked: bool, layout: CounterLayout, panes: I64
 ) -> None:
     at = row * layout.width
     reach(rows, at, tick, layout, panes)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.summary import NumberErrors, summarise_numbers
+from trilith.worker.metrics.summary import NumberErrors, summarize_numbers
 from trilith.worker.metrics.sums import WEIGHT_ONE
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class SettledNumbers(NamedTuple):
             label_square=self.squares / weight,
             label_entropy=self.entropy / weight,
         )
-        return summarise_numbers(
+        return summarize_numbers(
             int(self.examples), self.weight, self.labels, self.predictions, errors
         )
 

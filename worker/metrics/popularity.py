@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.slates import are_adjacent, run_bounds, slate_starts
-from trilith.ps.kernels.tallies import LAST, TICK_S, add_tallies, tally_layout
+from trilith.ps.kernels.counters import LAST, TICK_S, add_counters, counter_layout
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.popularity import BINS, find_rows, score_by_clicks
 from trilith.worker.metrics.auc import binned_auc
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 RULES = ("clicks of the last hour", "click rate of the last hour")
 # The maximum number of tracked items, which take 0.5 MB. Beyond it, the least clicked are dropped.
 _CAPACITY = 1 << 14
-_LAYOUT = tally_layout(2, 1)
+_LAYOUT = counter_layout(2, 1)
 _PANES: I64 = np.array([3_600 // TICK_S], np.int64)
 # The clicks among the first four counts of a row.
 _CLICKS = slice(_LAYOUT.counts_at + 2, _LAYOUT.counts_at + 4)
@@ -169,7 +169,7 @@ class Popularity:
         if not has_room.all():
             places, rows = places[has_room], rows[has_room]
         own = self._rows.take(places, axis=0)
-        add_tallies(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
+        add_counters(own.reshape(-1), rows.reshape(-1), _LAYOUT, _PANES)
         # Viewing each row as one item makes the copy several times faster.
         self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
 

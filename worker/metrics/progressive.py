@@ -197,7 +197,7 @@ class ProgressiveMetrics:
         return PlainOrder(*found[at], latest=both)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Reset the metrics, but keep the click counts of a result of to_dict() or what_was_clicked()."""
+        """Reset the metrics, but keep the click counts of a result of to_dict() or popularity_state()."""
         self.clear()
         if self._popularity is not None and state.get("popularity") is not None:
             # If the counts are unreadable, start without them.
@@ -353,8 +353,8 @@ class ProgressiveMetrics:
         return afresh
 
 
-def what_was_clicked(state: Mapping[str, Any]) -> dict[str, Any]:
+def popularity_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the part of a result of to_dict() that begin_after() uses."""
     found = {"popularity": state["popularity"]} if "popularity" in state else {}
-    others = {name: what_was_clicked(each) for name, each in state.get("others", {}).items()}
+    others = {name: popularity_state(each) for name, each in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

@@ -28,11 +28,11 @@ class NumberErrors:
     def rmse(self) -> float:
         return math.sqrt(self.mean_square)
 
-    def of_guessing(self, mean: float) -> float:
+    def of_baseline(self, mean: float) -> float:
         """Return the RMSE of always predicting the mean label, which is the labels' standard deviation."""
         return math.sqrt(max(self.label_square - mean * mean, 0.0))
 
-    def deviance_of_guessing(self, mean: float) -> float:
+    def deviance_of_baseline(self, mean: float) -> float:
         """Return the Poisson deviance of always predicting the mean label."""
         return 2 * (self.label_entropy - mean * math.log(mean)) if mean > 0 else 0.0
 
@@ -64,12 +64,12 @@ class MetricSummary:
     errors: NumberErrors | None = None
 
     @property
-    def share_of_guessing(self) -> float | None:
+    def share_of_baseline(self) -> float | None:
         """The loss relative to the baseline's: normalized entropy, or MSE / variance for numeric labels."""
         if self.errors is None or self.click_rate is None:
             return self.normalized_entropy
-        guessing = self.errors.of_guessing(self.click_rate)
-        return (self.errors.rmse / guessing) ** 2 if guessing else None
+        baseline = self.errors.of_baseline(self.click_rate)
+        return (self.errors.rmse / baseline) ** 2 if baseline else None
 
     def to_dict(self) -> dict[str, int | float | None]:
         found = asdict(self)
@@ -82,10 +82,10 @@ class MetricSummary:
             "mean_label": self.click_rate,
             "mean_prediction": self.mean_prediction,
             "rmse": self.errors.rmse,
-            "rmse_of_guessing": self.errors.of_guessing(self.click_rate),
+            "rmse_of_guessing": self.errors.of_baseline(self.click_rate),
             "mae": self.errors.mean_absolute,
             "poisson_deviance": self.errors.deviance,
-            "poisson_deviance_of_guessing": self.errors.deviance_of_guessing(self.click_rate),
+            "poisson_deviance_of_guessing": self.errors.deviance_of_baseline(self.click_rate),
         }
 
 
@@ -110,10 +110,10 @@ class RankingSummary:
             "impressions": self.impressions,
             "impressions_clicked": self.clicked,
             "impressions_mixed": self.mixed,
-            **self.figures(),
+            **self.metrics(),
         }
 
-    def figures(self) -> dict[str, float | None]:
+    def metrics(self) -> dict[str, float | None]:
         return {"gauc": self.gauc, f"ndcg@{self.k}": self.ndcg, "mrr": self.mrr}
 
 
@@ -129,7 +129,7 @@ class PlainOrder:
     gauc: float | None
     latest: tuple[float, float] | None = None
 
-    def figures(self) -> dict[str, float | None]:
+    def metrics(self) -> dict[str, float | None]:
         return {"auc_by_recent_clicks": self.auc, "gauc_by_recent_clicks": self.gauc}
 
 
@@ -144,7 +144,7 @@ class WindowSummary:
     ranking: RankingSummary | None = None
 
 
-def summarise(
+def summarize(
     examples: int,
     positives: int,
     loss_sum: float,
@@ -181,11 +181,11 @@ def summarise(
     )
 
 
-def summarise_numbers(
+def summarize_numbers(
     examples: int, weight: float, labels: float, predictions: float, errors: NumberErrors
 ) -> MetricSummary:
     """Compute the metrics of numeric labels from weighted sums."""
-    nothing = summarise(0, 0, 0.0, 0.0, None, None)
+    nothing = summarize(0, 0, 0.0, 0.0, None, None)
     if not examples:
         return nothing
     return replace(
@@ -216,7 +216,7 @@ def together(parts: Sequence[MetricSummary]) -> MetricSummary:
         )
         labels = math.fsum(part.positive_weight for part in parts)
         predictions = math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts)
-        return summarise_numbers(examples, weight, labels, predictions, NumberErrors(*means))
+        return summarize_numbers(examples, weight, labels, predictions, NumberErrors(*means))
     positives = sum(part.positives for part in parts)
     known = [
         (part.auc, part.positive_weight * (part.weight - part.positive_weight))
@@ -225,7 +225,7 @@ def together(parts: Sequence[MetricSummary]) -> MetricSummary:
     ]
     pairs = sum(each for _, each in known)
     auc = sum(value * each for value, each in known) / pairs if pairs else None
-    return summarise(
+    return summarize(
         examples,
         positives,
         math.fsum((part.log_loss or 0.0) * part.weight for part in parts),

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.scores import add_scores
 from trilith.worker.metrics.auc import binned_auc
-from trilith.worker.metrics.summary import summarise
+from trilith.worker.metrics.summary import summarize
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,7 +67,7 @@ class SettledSums(NamedTuple):
     positive_weight: int
 
     def summary(self) -> MetricSummary:
-        return summarise(
+        return summarize(
             self.examples,
             self.positives,
             self.losses / SUM_UNIT,

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
-from trilith.ps.kernels.tallies import MOST_TICK, TICK_S
+from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.worker.stream.batching import examples_before
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.slates import cuts_of
@@ -39,7 +39,7 @@ class Windows(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Cutting:
+class BatchingRules:
     """The rules for cutting a stream into batches.
 
     times, sizes: Return each row's event time in microseconds, and its number of examples.
@@ -53,7 +53,7 @@ class Cutting:
 
 
 def aligned(
-    pieces: Iterator[MicroBatch | None], windows: Windows, cutting: Cutting
+    pieces: Iterator[MicroBatch | None], windows: Windows, cutting: BatchingRules
 ) -> Iterator[MicroBatch | None]:
     """Yield the same records, each once its window is open. A None follows each piece, so that no batch spans two."""
     buffer = _Buffer(cutting)
@@ -96,7 +96,7 @@ class _Buffer:
     and slates that overlap count as one.
     """
 
-    def __init__(self, cutting: Cutting) -> None:
+    def __init__(self, cutting: BatchingRules) -> None:
         self._cutting = cutting
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)

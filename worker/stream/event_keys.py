@@ -14,7 +14,7 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.stream.hashing import mixed
-from trilith.model.fids import column_fids, identify_nothing
+from trilith.model.fids import column_fids, is_anonymous
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.values import identifiers
 from trilith.ps.merge_rules import Overwrite
@@ -128,7 +128,7 @@ class UniqueEvents:
         stored[:, 1], stored[:, 2] = np.divmod(event_ts_us[first] // _US, 1 << 16)
         within_s = np.inf if self.within_s is None else self.within_s
         keys = EventKeys(own, fids, stored, within_s, len(np.unique(fids)) == len(fids))
-        present = ~identify_nothing(fids)
+        present = ~is_anonymous(fids)
         return keys if present.all() else keys.chosen(np.flatnonzero(present))
 
     def _marks(self, raw: MicroBatch, places: I64) -> U32:

@@ -20,7 +20,7 @@ import numpy as np
 from trilith.ingest.arrow import concatenated
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
 from trilith.ingest.stream.events import close_stream
-from trilith.worker.stream.micro_batch import MicroBatch, Misfit
+from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -223,12 +223,14 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
     order = np.argsort(keys, kind="stable")
     places = np.empty(len(order), np.int64)
     places[order] = np.arange(place, place + len(order))
-    rows, misfits, start = [], [], 0
+    rows, invalid_records, start = [], [], 0
     for part in taken:
         span = part.chunk.span
         own = places[start : start + span.end - span.begin]
         rows.append(own[part.chunk.offsets - span.begin])
-        misfits += [Misfit(int(own[r.offset - span.begin]), r) for r in part.chunk.rejected]
+        invalid_records += [
+            InvalidRecord(int(own[r.offset - span.begin]), r) for r in part.chunk.rejected
+        ]
         start += len(own)
     found = np.concatenate(rows)
     by_place = np.argsort(found)
@@ -246,7 +248,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
         found[by_place],
         columns.take(by_place),
         np.concatenate([part.event_ts_us for part in taken])[by_place],
-        sorted(misfits, key=attrgetter("place")),
+        sorted(invalid_records, key=attrgetter("place")),
         sum(part.chunk.skipped for part in taken),
     )
 
@@ -264,6 +266,6 @@ def _alone(part: TimedChunk, place: int) -> MicroBatch:
         chunk.offsets + shift,
         chunk.columns,
         part.event_ts_us,
-        [Misfit(r.offset + shift, r) for r in chunk.rejected],
+        [InvalidRecord(r.offset + shift, r) for r in chunk.rejected],
         chunk.skipped,
     )

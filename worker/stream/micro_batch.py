@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.arrow import concatenated, where
-from trilith.ingest.stream.events import Rejected, row_text
+from trilith.ingest.stream.events import RejectedRecord, row_text
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions, Spans
 
 
-class Misfit(NamedTuple):
+class InvalidRecord(NamedTuple):
     """An unusable record and its position in the merged stream."""
 
     place: int
-    record: Rejected
+    record: RejectedRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class MicroBatch:
     places: I64
     columns: pa.RecordBatch
     event_ts_us: I64
-    misfits: Sequence[Misfit] = ()
+    invalid_records: Sequence[InvalidRecord] = ()
     skipped: int = 0
     slates: I64 | None = None
     ranks: Mapping[str, int] | None = None
@@ -85,9 +85,9 @@ class MicroBatch:
         )
 
     @property
-    def rejected(self) -> list[Rejected]:
+    def rejected(self) -> list[RejectedRecord]:
         """The unusable records, in stream order."""
-        return [misfit.record for misfit in self.misfits]
+        return [invalid_record.record for invalid_record in self.invalid_records]
 
     def source_of(self, place: int) -> tuple[str, int]:
         """Return the partition and offset of the record at a place."""
@@ -98,8 +98,12 @@ class MicroBatch:
         """Split the batch at a place without copying columns. No record may have several rows."""
         row = int(np.searchsorted(self.places, place))
         cut = place - self.begin
-        misfits = [misfit for misfit in self.misfits if misfit.place < place]
-        skipped = cut - row - len(misfits) if self.skipped else 0
+        invalid_records = [
+            invalid_record
+            for invalid_record in self.invalid_records
+            if invalid_record.place < place
+        ]
+        skipped = cut - row - len(invalid_records) if self.skipped else 0
         before = replace(
             self,
             end=place,
@@ -107,7 +111,7 @@ class MicroBatch:
             places=self.places[:row],
             columns=self.columns.slice(0, row),
             event_ts_us=self.event_ts_us[:row],
-            misfits=misfits,
+            invalid_records=invalid_records,
             skipped=skipped,
             slates=self.slates_at(slice(row)),
         )
@@ -119,7 +123,7 @@ class MicroBatch:
             places=self.places[row:],
             columns=self.columns.slice(row),
             event_ts_us=self.event_ts_us[row:],
-            misfits=self.misfits[len(misfits) :],
+            invalid_records=self.invalid_records[len(invalid_records) :],
             skipped=self.skipped - skipped,
             slates=self.slates_at(slice(row, None)),
         )
@@ -132,11 +136,13 @@ class MicroBatch:
         """
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
-        misfits = np.searchsorted([misfit.place for misfit in self.misfits], cuts).tolist()
+        invalid_records = np.searchsorted(
+            [invalid_record.place for invalid_record in self.invalid_records], cuts
+        ).tolist()
         offsets = self._offsets_at(cuts).tolist()
         for i, (begin, end) in enumerate(pairwise(cuts.tolist())):
             own = slice(rows[i], rows[i + 1])
-            bad = self.misfits[misfits[i] : misfits[i + 1]]
+            bad = self.invalid_records[invalid_records[i] : invalid_records[i + 1]]
             count = own.stop - own.start
             part = MicroBatch(
                 begin,
@@ -191,14 +197,14 @@ class MicroBatch:
         rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
         for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
             partition, offset = self.source_of(place)
-            record = Rejected(
+            record = RejectedRecord(
                 partition,
                 offset,
                 reasons[row],
                 row_text(self.columns, row),
                 None if values is None else values.get(row),
             )
-            found.append(Misfit(place, record))
+            found.append(InvalidRecord(place, record))
         good = ~np.isin(self.places, rejected)
         return replace(
             self,
@@ -206,7 +212,9 @@ class MicroBatch:
             columns=where(self.columns, good),
             event_ts_us=self.event_ts_us[good],
             slates=self.slates_at(good),
-            misfits=sorted([*self.misfits, *found], key=lambda misfit: misfit.place),
+            invalid_records=sorted(
+                [*self.invalid_records, *found], key=lambda invalid_record: invalid_record.place
+            ),
         )
 
     def _offsets_at(self, places: I64) -> I64:
@@ -248,7 +256,7 @@ def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
         np.concatenate([batch.places for batch in filled]),
         concatenated([b.columns for b in filled if b.columns.num_rows] or [first.columns]),
         np.concatenate([batch.event_ts_us for batch in filled]),
-        [misfit for batch in filled for misfit in batch.misfits],
+        [invalid_record for batch in filled for invalid_record in batch.invalid_records],
         sum(batch.skipped for batch in filled),
         None if first.slates is None else np.concatenate([b.slate_starts for b in filled]),
     )

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 TOO_FAR_AHEAD = "event time too far ahead of the records around it, as those of its whole batch"
 
 
-class Seen(NamedTuple):
+class CountedExamples(NamedTuple):
     """The examples that update state features, including those that are not trained on.
 
     batch, groups, places: Their features, slate numbers and stream positions.
@@ -52,18 +52,18 @@ class Seen(NamedTuple):
     numbers: F64 | None = None
     views: Bool | None = None
 
-    def learning(self, rows: I64) -> Seen:
+    def learning(self, rows: I64) -> CountedExamples:
         """Restrict the training examples to these rows. The counted examples do not change."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
-    def without(self, places: I64, rows: I64) -> Seen:
+    def without(self, places: I64, rows: I64) -> CountedExamples:
         """Remove the examples of the records at `places`. `rows` are the remaining training examples."""
         left = ~np.isin(self.places, places)
         own, learned = np.flatnonzero(left), self.learned
         if learned is not None:
             learned = learned[rows]
             learned = np.where(learned < 0, -1, (np.cumsum(left) - 1)[learned])
-        return Seen(
+        return CountedExamples(
             select(self.batch, own),
             self.groups[own],
             self.places[own],
@@ -91,7 +91,7 @@ class Prepared:
     replayed: int = 0
     keys: EventKeys | None = None
     repeated: int = 0
-    seen: Seen | None = None
+    seen: CountedExamples | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         """Return a copy with the batch's lookups attached."""
@@ -175,11 +175,11 @@ def _prepared(
     records = raw if examples.explode is None else exploded(raw, examples.explode)
     retimed = 0
     if (records.event_ts_us < 0).any():
-        records, retimed = with_times_of_others(records)
-    tallies = None
-    if (is_tally := only_counted(records.columns)) is not None:
-        tallies = records.only(np.flatnonzero(is_tally))
-        records = records.only(np.flatnonzero(~is_tally))
+        records, retimed = with_corrected_times(records)
+    counters = None
+    if (is_counter := only_counted(records.columns)) is not None:
+        counters = records.only(np.flatnonzero(is_counter))
+        records = records.only(np.flatnonzero(~is_counter))
     event_ts_us = records.event_ts_us
     if isinstance(examples.event_time, OffsetClock):
         event_ts_us = examples.event_time.of(records.places)
@@ -202,9 +202,13 @@ def _prepared(
     keys = None if unique is None else unique.keys(raw, good.places, batch.event_ts_us)
     features, seen = examples.features, None
     if features.is_live:
-        seen = Seen(batch, good.slate_starts, good.places, numbers=numbers) if batch.size else None
-        if tallies is not None and features.counts_tallies:
-            seen = _with_tallies(seen, good, tallies, examples)
+        seen = (
+            CountedExamples(batch, good.slate_starts, good.places, numbers=numbers)
+            if batch.size
+            else None
+        )
+        if counters is not None and features.counts_counters:
+            seen = _with_counters(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
             seen = _read_before_counted(seen)
         if seen is not None and raw.ranks is not None:
@@ -212,7 +216,7 @@ def _prepared(
     return Prepared(good, batch, retimed, keys=keys, seen=seen)
 
 
-def _read_before_counted(seen: Seen) -> Seen:
+def _read_before_counted(seen: CountedExamples) -> CountedExamples:
     """List each example of overlapping slates twice: to read inputs at its slate's start, and to count."""
     batch, n = seen.batch, seen.batch.size
     _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
@@ -223,7 +227,7 @@ def _read_before_counted(seen: Seen) -> Seen:
     if twice.labels is not None:
         twice.labels[~is_counted] = 0
     numbers = seen.numbers
-    return Seen(
+    return CountedExamples(
         twice,
         np.where(is_counted, -1, seen.groups[rows]),
         seen.places[rows],
@@ -233,34 +237,34 @@ def _read_before_counted(seen: Seen) -> Seen:
     )
 
 
-def _with_tallies(
-    seen: Seen | None, good: MicroBatch, tallies: MicroBatch, examples: ExampleSpec
-) -> Seen | None:
+def _with_counters(
+    seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
+) -> CountedExamples | None:
     """Combine count-only records with the training examples that were not counted earlier.
 
     Unusable count-only records are dropped, because they will never have an example. Returns None if empty.
     """
-    found = examples.assemble(tallies.columns, tallies.event_ts_us)
+    found = examples.assemble(counters.columns, counters.event_ts_us)
     if found.bad_rows:
-        usable = np.ones(len(tallies.places), np.bool_)
+        usable = np.ones(len(counters.places), np.bool_)
         usable[[bad.row for bad in found.bad_rows]] = False
-        tallies = tallies.only(np.flatnonzero(usable))
-    groups, views = tallies.slate_starts, counted_as(tallies.columns, SHOWN)
+        counters = counters.only(np.flatnonzero(usable))
+    groups, views = counters.slate_starts, counted_as(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)
-    counted = Seen(found.batch, groups, tallies.places, learned, views=views)
+    counted = CountedExamples(found.batch, groups, counters.places, learned, views=views)
     if seen is not None and len(own := np.flatnonzero(~counted_as(good.columns, NOT))):
         learned[own] = np.arange(len(own))
-        counted = Seen(
+        counted = CountedExamples(
             concatenated([select(seen.batch, own), found.batch]),
             np.concatenate([seen.groups[own], groups]),
-            np.concatenate([seen.places[own], tallies.places]),
+            np.concatenate([seen.places[own], counters.places]),
             learned,
             views=np.append(np.ones(len(own), np.bool_), views),
         )
     return counted if counted.batch.size else None
 
 
-def with_times_of_others(records: MicroBatch) -> tuple[MicroBatch, int]:
+def with_corrected_times(records: MicroBatch) -> tuple[MicroBatch, int]:
     """Replace untrusted event times, and return the records and the number of replacements.
 
     A row with NO_TIME gets the time of the previous row, or of the next one at the start of the batch. If no

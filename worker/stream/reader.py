@@ -18,10 +18,10 @@ import pyarrow as pa
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, Context, readable_times, timed
+from trilith.ingest.stream.event_times import BEFORE_ALL, TimeContext, readable_times, timed
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
-    Rejected,
+    RejectedRecord,
     close_stream,
     live,
     preview,
@@ -29,12 +29,12 @@ from trilith.ingest.stream.events import (
 )
 from trilith.model.event_time import OffsetClock
 from trilith.ps.stream import oldest
-from trilith.worker.stream.aligned import TICKS_PER_PASS, Cutting, aligned
+from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, aligned
 from trilith.worker.stream.batching import batches, batches_of_slates
 from trilith.worker.stream.merge import Feed, merged
-from trilith.worker.stream.micro_batch import MicroBatch, Misfit
-from trilith.worker.stream.passing_faults import read_on
+from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 from trilith.worker.stream.slates import with_slates
+from trilith.worker.stream.transient_errors import read_with_retries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -98,20 +98,20 @@ class StreamReader:
         self._slate_keys = slate_keys
         self._size_at = size_at or (lambda _: batch_size)
         self._windows = windows
-        self._cutting = Cutting(
+        self._cutting = BatchingRules(
             self._times,
             self._size if slate_keys or sizes else lambda _: batch_size * at_once,
             sizes,
             pass_number * TICKS_PER_PASS,
         )
         self._earliest: dict[str, int] = {}
-        self._context = Context((clock or SystemClock()).now_us, self._first_times)
+        self._context = TimeContext((clock or SystemClock()).now_us, self._first_times)
         self._first: list[int] = []
 
     def read(
         self,
         partitions: Sequence[str],
-        standings: Sequence[Mapping[str, int]],
+        states: Sequence[Mapping[str, int]],
         *,
         place: int = 0,
         stop: int | None = None,
@@ -127,12 +127,10 @@ class StreamReader:
         only_uneven: Read only the records that some shards have applied and others have not.
         """
         failures: list[SourceError] = []
-        ranks = self._ranks(partitions, standings)
-        at = oldest(
-            [{name: each.get(name, 0) for name in partitions} for each in standings] or [{}]
-        )
+        ranks = self._ranks(partitions, states)
+        at = oldest([{name: each.get(name, 0) for name in partitions} for each in states] or [{}])
         at = {name: at.get(name, 0) for name in partitions}
-        for limits in stages(partitions, standings):
+        for limits in stages(partitions, states):
             reached = dict(at)
             for batch in self._stage(at, limits, place, None, failures):
                 reached.update((span.partition, span.end) for span in batch.spans)
@@ -153,13 +151,13 @@ class StreamReader:
             raise failures[0]
 
     def _ranks(
-        self, partitions: Sequence[str], standings: Sequence[Mapping[str, int]]
+        self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
         """Return MicroBatch.ranks. Partitions that are gone still count, so deleting old files lowers no rank."""
         if self._windows is None:
             return None
         listed = self._source.partitions()
-        gone = len({name for each in standings for name in each}.difference(listed))
+        gone = len({name for each in states for name in each}.difference(listed))
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
         return {name: ranks.get(name, 1) for name in partitions}
 
@@ -221,7 +219,7 @@ class StreamReader:
         patient: Callable[[int], Iterator[EventChunk]] = read
         if live(self._source) is not None:
             most_attempts = None if limit is None else _MOST_ATTEMPTS
-            patient = partial(read_on, read, partition, most_attempts=most_attempts)
+            patient = partial(read_with_retries, read, partition, most_attempts=most_attempts)
         for chunk in timed(patient, begin, self._event_time, self._max_jump_us, self._context):
             if limit is not None and chunk.chunk.is_quiet:
                 source = live(self._source)
@@ -290,8 +288,9 @@ class StreamReader:
         empty = pa.RecordBatch.from_pydict(
             {name: pa.nulls(0) for name in self._columns} or {"nothing": pa.nulls(0)}
         )
-        misfits = [
-            Misfit(place + i, Rejected(partition, begin + i, LOST, "")) for i in range(end - begin)
+        invalid_records = [
+            InvalidRecord(place + i, RejectedRecord(partition, begin + i, LOST, ""))
+            for i in range(end - begin)
         ]
         nothing = np.empty(0, np.int64)
         return MicroBatch(
@@ -303,17 +302,17 @@ class StreamReader:
             nothing,
             empty,
             nothing,
-            misfits,
+            invalid_records,
         )
 
 
-def stages(partitions: Sequence[str], standings: Sequence[Mapping[str, int]]) -> list[Positions]:
+def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> list[Positions]:
     """Return the successive positions to read up to, so that no batch crosses a shard's position.
 
     Shards that one worker has fed are totally ordered. After several workers, each shard may be ahead in a
     different partition, and the partitions are then leveled one at a time.
     """
-    own = [{name: each.get(name, 0) for name in partitions} for each in standings]
+    own = [{name: each.get(name, 0) for name in partitions} for each in states]
     ordered = sorted(own, key=lambda each: sum(each.values()))
     distinct = [each for i, each in enumerate(ordered) if i == 0 or each != ordered[i - 1]]
     if all(

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # How often a waiting follower checks whether it should stop.
-_LOOK_S = 0.05
+_POLL_S = 0.05
 # The number of items that a follower processes before it yields to others.
 _TURN = 16
 
@@ -56,8 +56,8 @@ class SharedStream(Generic[T]):
         self._most_ahead = max(most_ahead, at_once)
         self._at_once = at_once
         # Waking the waiting followers for every item would cost more than it saves.
-        self._told_every = max(1, self._most_ahead // 8)
-        self._processor_s = processor_s
+        self._reported_every = max(1, self._most_ahead // 8)
+        self._cpu_s = processor_s
         self.spent_s = 0.0
         self._last: _Link[T] = _Link()
         self._begins: list[_Link[T] | None] = [self._last] * followers
@@ -101,15 +101,15 @@ class SharedStream(Generic[T]):
                     return
                 if not left:
                     self._end_turn(follower)
-                    while not self._turns.acquire(timeout=_LOOK_S):
+                    while not self._turns.acquire(timeout=_POLL_S):
                         if is_left():
                             return
                     self._has_turn[follower], left = True, _TURN
                 left -= 1
                 taken += 1
                 self._taken[follower] = taken
-                if self._waiting and taken % self._told_every == 0:
-                    self._tell()
+                if self._waiting and taken % self._reported_every == 0:
+                    self._report()
                 yield cast("T", link.item)
         finally:
             self.leave(follower)
@@ -119,7 +119,7 @@ class SharedStream(Generic[T]):
         self._begins[follower] = None
         self._taken[follower] = None
         self._end_turn(follower)
-        self._tell()
+        self._report()
 
     def _end_turn(self, follower: int) -> None:
         """Release a follower's permit to run. Idempotent."""
@@ -128,7 +128,7 @@ class SharedStream(Generic[T]):
         if had_turn:
             self._turns.release()
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         with self._moved:
             self._moved.notify_all()
 
@@ -140,9 +140,9 @@ class SharedStream(Generic[T]):
             if not self._has_room(taken):
                 with self._moved:
                     self._waiting += 1
-                    self._moved.wait_for(lambda: self._has_room(taken), _LOOK_S)
+                    self._moved.wait_for(lambda: self._has_room(taken), _POLL_S)
                     self._waiting -= 1
-            elif self._making.acquire(timeout=_LOOK_S):
+            elif self._making.acquire(timeout=_POLL_S):
                 try:
                     if link.next is None:
                         self._make()
@@ -155,7 +155,7 @@ class SharedStream(Generic[T]):
         return taken - slowest < self._most_ahead
 
     def _make(self) -> None:
-        began_s = self._processor_s()
+        began_s = self._cpu_s()
         for _ in range(self._at_once):
             link: _Link[T] = _Link()
             try:
@@ -168,4 +168,4 @@ class SharedStream(Generic[T]):
             before.next = link
             if link.has_ended:
                 break
-        self.spent_s += self._processor_s() - began_s
+        self.spent_s += self._cpu_s() - began_s

@@ -58,6 +58,8 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
         columns=where(records.columns, kept),
         event_ts_us=records.event_ts_us[kept],
         slates=records.slates_at(kept),
-        misfits=[one for one in records.misfits if not dropped[one.place - records.begin]],
+        invalid_records=[
+            one for one in records.invalid_records if not dropped[one.place - records.begin]
+        ],
         skipped=records.skipped + int(np.count_nonzero(dropped)),
     )

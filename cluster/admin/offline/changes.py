@@ -10,7 +10,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
@@ -57,7 +57,7 @@ def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator
 
 def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Clock) -> PruneReport:
     """Delete checkpoints that exceed the limits. A dry run takes no lease. Raises StoreError."""
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     if dry_run:
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
     else:
@@ -74,14 +74,14 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
 
 def reshard(
     location: Location,
-    newest_whole: Callable[[], Manifest],
+    newest_intact: Callable[[], Manifest],
     shards: int,
     *,
     dry_run: bool,
     clock: Clock,
     on_progress: Callable[[int, int], None],
 ) -> ReshardReport:
-    """Write a copy of the checkpoint returned by `newest_whole` with a different number of shards.
+    """Write a copy of the checkpoint returned by `newest_intact` with a different number of shards.
 
     1. Take the store's lease.
     2. Write new base snapshots at an unused epoch.
@@ -92,13 +92,13 @@ def reshard(
     or StoreError.
     """
     began_s = clock.monotonic_s()
-    newest = Catalog(location).newest_cursor()
+    newest = CheckpointCatalog(location).newest_cursor()
     if dry_run:
         at = Cursor(newest.epoch + 1, newest.generation + 1)
-        return _reshard_report(newest_whole(), shards, at, 0.0, dry_run=True)
+        return _reshard_report(newest_intact(), shards, at, 0.0, dry_run=True)
     with store_lease(location, "reshard", above=newest.generation) as lease:  # 1
-        manifest = newest_whole()
-        at = Cursor(Catalog(location).newest_cursor().epoch + 1, lease.fencing_token)
+        manifest = newest_intact()
+        at = Cursor(CheckpointCatalog(location).newest_cursor().epoch + 1, lease.fencing_token)
 
         def on_bytes(done: int, total: int) -> None:
             lease.renew()

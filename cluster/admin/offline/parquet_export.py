@@ -108,7 +108,7 @@ def export_parquet(
             )
             for table, file in files.items()
         }
-        counted_file = _CountedFile(manifest, destination, stack)
+        counted_file = _StatisticsFile(manifest, destination, stack)
         windows = list(bucket_windows(3 * reader.size_bytes(), memory_bytes))
         for done, window in enumerate(windows, start=1):
             tables = reader.rows(*window, read)
@@ -131,7 +131,7 @@ def export_parquet(
     return len(written), sum(info.size for info in written)
 
 
-class _CountedFile:
+class _StatisticsFile:
     """Writes statistics.parquet on demand, with one row per ID and one column per outcome and window."""
 
     def __init__(self, manifest: Manifest, destination: Location, stack: ExitStack) -> None:

@@ -68,8 +68,8 @@ class SnapshotDeletion:
     epoch: int | None
 
 
-def verify_report(found: verify.VerifyReport) -> VerifyReport:
-    newest = found.newest_whole
+def verify_report(found: verify.StoreVerification) -> VerifyReport:
+    newest = found.newest_intact
     faults = {problem.name: problem.fault for problem in found.problems}
     for state in found.checkpoints:
         # A file may be intact but differ from the file that this checkpoint references.

@@ -12,7 +12,7 @@ from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.coordinator.reports import checkpoint_of
 from trilith.ps.features import fid_of, slot_of
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.lease_record import lease_in_force, newest_lease, read_leases
 from trilith.ps.store.location import DEADLINE_S, Location
@@ -70,7 +70,7 @@ class OfflineStore:
         may_connect = newest is not None and not _is_out_of_reach(newest.holder)
         return _succession(newest, self.clock.now_us(), may_connect=may_connect)
 
-    def why_nothing_answers(self) -> str:
+    def why_unreachable(self) -> str:
         """Return a message that explains why no job is reachable and what to do."""
         url = self.location.url
         change = self.succession()
@@ -104,7 +104,7 @@ class OfflineStore:
 
     def checkpoints(self) -> list[Checkpoint]:
         self._check()
-        return [checkpoint_of(info) for info in Catalog(self.location).checkpoints()]
+        return [checkpoint_of(info) for info in CheckpointCatalog(self.location).checkpoints()]
 
     def manifest(self, which: str | None) -> Manifest:
         """Return the manifest for an epoch or snapshot name, or of the newest complete checkpoint if None.
@@ -113,10 +113,10 @@ class OfflineStore:
         CorruptFileError.
         """
         self._check()
-        catalog = Catalog(self.location)
+        catalog = CheckpointCatalog(self.location)
         if which is not None:
             return catalog.named(which)
-        newest = catalog.newest_whole()
+        newest = catalog.newest_intact()
         if newest is None:
             raise NoCheckpointError(
                 f"store {self.location.url} has no complete checkpoint; run ps-admin verify to list the "
@@ -139,7 +139,7 @@ class OfflineStore:
         from trilith.ps.store.verify import verify
 
         self._check()
-        only = None if which is None else Catalog(self.location).find(which)
+        only = None if which is None else CheckpointCatalog(self.location).find(which)
         on_bytes = _in_percent("verifying", on_progress)
         return verify_report(verify(self.location, only=only, on_progress=on_bytes))
 
@@ -217,8 +217,8 @@ class OfflineStore:
                 f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes, "
                 f"and not {LAST_GOOD}, which is reserved for the guard"
             )
-        catalog = Catalog(self.location)
-        chosen = catalog.newest_whole() if which is None else catalog.named(which)
+        catalog = CheckpointCatalog(self.location)
+        chosen = catalog.newest_intact() if which is None else catalog.named(which)
         if chosen is None:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
@@ -234,7 +234,7 @@ class OfflineStore:
         from trilith.ps.store.snapshots import delete_snapshot
 
         self._check()
-        pinned = Catalog(self.location).survey().pins.get(name)
+        pinned = CheckpointCatalog(self.location).survey().pins.get(name)
         delete_snapshot(self.location, name, dry_run=dry_run)
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
 

@@ -12,25 +12,27 @@ from trilith.base.errors import (
     PsError,
     SpecError,
 )
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import FailoverReport
-from trilith.cluster.coordinator.under_way import NOBODY
 
 if TYPE_CHECKING:
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.stream import Positions
 
 # Allow time for restoring the shard.
 _LED_S = 300.0
 _CAUGHT_UP_S = 2.0
 _POLL_S = 0.01
-_ANSWER_S = 5.0
+_CALL_TIMEOUT_S = 5.0
 
 
-def fail_over(coordinator: Coordinator, shard: int, asked: Waiting = NOBODY) -> FailoverReport:
+def fail_over(
+    coordinator: Coordinator, shard: int, requested: WaitReporter = NO_REPORTER
+) -> FailoverReport:
     """Replace a shard's leader. Training continues, unless pausing is cheap (Fleet.stops_at_checkpoints).
 
     1. Give the standbys a moment to reach the newest epoch.
@@ -44,38 +46,38 @@ def fail_over(coordinator: Coordinator, shard: int, asked: Waiting = NOBODY) -> 
     job = coordinator.job
     check_shard(job, shard)
     stops = job.fleet.stops_at_checkpoints
-    with standstill(job, "a failover", STANDSTILL_S, asked) if stops else nullcontext():
-        return _replace(coordinator, shard, asked)
+    with paused_workers(job, "a failover", PAUSE_WORKERS_S, requested) if stops else nullcontext():
+        return _replace(coordinator, shard, requested)
 
 
-def check_shard(job: Job, shard: int) -> None:
+def check_shard(job: CoordinatorContext, shard: int) -> None:
     if not 0 <= shard < job.shards:
         raise SpecError(f"there is no shard {shard}; the job has shards 0 to {job.shards - 1}")
 
 
-def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverReport:
+def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> FailoverReport:
     job = coordinator.job
     began_s = job.clock.monotonic_s()
     before = job.leaders.of(shard)
-    if not _let_catch_up(coordinator, shard, asked):  # 1
+    if not _let_catch_up(coordinator, shard, requested):  # 1
         if job.plan.store is None:
             raise NoStoreError(
                 f"failover of shard {shard}, which has no standby that has caught up,"
             )
         try:
-            coordinator.checkpoints.commit(asked=asked)  # 2
+            coordinator.checkpoints.commit(requested=requested)  # 2
         except OperationCancelledError:
             raise
         except PsError as error:
-            job.say(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
-    asked.changes()
+            job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
+    requested.changes()
     coordinator.leadership.ensure(shard, avoid=None if before is None else before.process)  # 3
     led = job.leaders.of(shard)
     while led is None or led is before or coordinator.leadership.is_at(shard):
         if job.clock.monotonic_s() - began_s > _LED_S or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
-        asked.waits_for(f"another process to lead shard {shard}")
+        requested.waits_for(f"another process to lead shard {shard}")
         job.lifecycle.stopped.wait(_POLL_S)
         led = job.leaders.of(shard)
     return FailoverReport(
@@ -88,7 +90,7 @@ def _replace(coordinator: Coordinator, shard: int, asked: Waiting) -> FailoverRe
     )
 
 
-def _let_catch_up(coordinator: Coordinator, shard: int, asked: Waiting) -> bool:
+def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:
     """Wait briefly for a standby to reach the newest epoch, and return whether one did."""
     job = coordinator.job
     epoch = coordinator.checkpoints.seal()
@@ -100,7 +102,7 @@ def _let_catch_up(coordinator: Coordinator, shard: int, asked: Waiting) -> bool:
             return True
         if not standbys:
             return False
-        asked.waits_for(f"the standby of shard {shard} to catch up")
+        requested.waits_for(f"the standby of shard {shard} to catch up")
         if job.lifecycle.stopped.wait(_POLL_S):
             return False
     return False
@@ -112,8 +114,8 @@ def _oldest(coordinator: Coordinator) -> Positions:
     answers = job.fanout.each(
         "report where it resumes",
         job.leaders.all(),
-        lambda _, led: led.seat.port.hello(),
-        _ANSWER_S,
+        lambda _, led: led.instance.port.hello(),
+        _CALL_TIMEOUT_S,
     )
     positions = [status.positions for status in answers.results.values()]
     partitions = sorted({partition for of_shard in positions for partition in of_shard})

@@ -22,10 +22,10 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.cluster.coordinator.job import Hold
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.rollback import roll_back
-from trilith.cluster.coordinator.operations.snapshot import STANDSTILL_S, commit_present, pin
+from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_present, pin
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import beat_s, review_s
 from trilith.cluster.coordinator.reports import GuardStatus
@@ -35,7 +35,7 @@ from trilith.ps.store.snapshots import delete_snapshot
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
-from trilith.worker.guard.windows import StreamWindows
+from trilith.worker.guard.windows import GuardWindows
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 # Workers report their observations twice a second.
-_LOOK_S = 0.5
+_POLL_S = 0.5
 # A worker that is silent for longer may be dead, so it does not count as waiting for records.
 _SILENT_S = 2.0
 # The minimum time between two saves of the baseline.
@@ -65,7 +65,7 @@ class PublishingGuard:
         job_plan = coordinator.plan
         columns = ObservedColumns.of(job_plan.examples.features.layout, job_plan.train.metrics)
         self._guard = Guard(columns, plan)
-        self._windows = StreamWindows(columns, plan.window_s)
+        self._windows = GuardWindows(columns, plan.window_s)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest = -1
@@ -76,9 +76,9 @@ class PublishingGuard:
         self._later: deque[tuple[int, Cursor]] = deque()
         # Whether this hold has rolled back. It then ends with the next good window.
         self._has_gone_back = False
-        self._looked_s = self._job.clock.monotonic_s()
+        self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
-        self._told: str | None = None
+        self._reported: str | None = None
         self._restore()
 
     def status(self) -> GuardStatus:
@@ -91,14 +91,14 @@ class PublishingGuard:
     def run(self) -> None:
         """Check the stream until the job stops."""
         job = self._job
-        while not job.lifecycle.stopped.wait(max(_LOOK_S, review_s(job.fleet.workers))):
+        while not job.lifecycle.stopped.wait(max(_POLL_S, review_s(job.fleet.workers))):
             try:
                 self.step()
             except (PsError, WorkerError) as error:
                 is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
-                if not is_over and str(error) != self._told:
-                    self._told = str(error)
-                    job.say(f"guard: {error}")
+                if not is_over and str(error) != self._reported:
+                    self._reported = str(error)
+                    job.notify(f"guard: {error}")
         if self._webhook is not None:
             self._webhook.close(_CLOSE_S)
 
@@ -110,7 +110,7 @@ class PublishingGuard:
                 self._guard.accept()
                 self._release("an operator resumed it")
         live = self._take_in()
-        self._note_checkpoint()
+        self._record_checkpoint()
         for number, seen in self._windows.closed(live):
             self._guard.close(number, seen)
             self._latest = number
@@ -120,7 +120,7 @@ class PublishingGuard:
             elif self._guard.alarms:
                 self._hold()
             else:
-                self._note_good(number)
+                self._record_good(number)
                 self._save()
         opened = self._windows.open(live)
         if opened is not None:
@@ -137,19 +137,19 @@ class PublishingGuard:
         job = self._job
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
-        passed_s, self._looked_s = now_s - self._looked_s, now_s
+        passed_s, self._polled_s = now_s - self._polled_s, now_s
         heard = job.members.heard_within(_SILENT_S + beat_s(job.fleet.workers))
         for worker, heartbeat in job.members.workers().items():
             if heartbeat.observed is None:
                 continue
             source = heartbeat.process, heartbeat.generation
-            self._windows.note(source, heartbeat.observed)
+            self._windows.record(source, heartbeat.observed)
             if heartbeat.phase == "learning" and worker in heard:
                 live[source] = heartbeat
                 self._windows.wait(source, passed_s)
         return live
 
-    def _note_checkpoint(self) -> None:
+    def _record_checkpoint(self) -> None:
         newest = self._job.store.newest
         if newest is None:
             return
@@ -158,7 +158,7 @@ class PublishingGuard:
             self._later.pop()
         self._later.append((window, newest.at))
 
-    def _note_good(self, number: int) -> None:
+    def _record_good(self, number: int) -> None:
         """Advance the last good checkpoint to before this good window, whose end may already have been bad."""
         while self._later and self._later[0][0] < number:
             self._good = self._later.popleft()[1]
@@ -191,13 +191,13 @@ class PublishingGuard:
                 store = job.store.checkpoints("the guard")
                 self._good = self._pin(store, self._good)  # 2
             except PsError as error:
-                job.say(f"guard: cannot snapshot the last good checkpoint: {error}")
+                job.notify(f"guard: cannot snapshot the last good checkpoint: {error}")
             else:
                 job.publishing.hold = Hold(reasons, job.publishing.hold.since_us, self._good)
                 job.fleet.nudge()
                 where = f"replicas serve the checkpoint of epoch {self._good.epoch}"
         self._save(at_once=True)
-        self._tell("held", f"publishing is held, {where}: {'; '.join(reasons)}")  # 3
+        self._report("held", f"publishing is held, {where}: {'; '.join(reasons)}")  # 3
 
     def _pin(self, store: CheckpointStore, good: Cursor) -> Cursor:
         with suppress(NoCheckpointError), store.reading() as catalog:
@@ -215,12 +215,15 @@ class PublishingGuard:
                 delete_snapshot(catalog.location, LAST_GOOD)
         job.publishing.hold = None
         job.fleet.nudge()
-        self._tell("released", f"publishing resumes: {why}")
+        self._report("released", f"publishing resumes: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
         """Roll back to the last good checkpoint, and skip all records since."""
         coordinator, job = self._coordinator, self._job
-        with coordinator.operations.turn, standstill(job, "the guard's rollback", STANDSTILL_S):
+        with (
+            coordinator.operations.turn,
+            paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
+        ):
             target = job.store.checkpoints("the guard").manifest_of(good.epoch)
             present = commit_present(coordinator)
             skips: Skips = {
@@ -230,7 +233,7 @@ class PublishingGuard:
             }
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(end - begin for ranges in skips.values() for begin, end in ranges)
-        self._tell(
+        self._report(
             "rolled_back",
             f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping the {skipped:,} "
             "records since; replicas follow after the next good window",
@@ -239,9 +242,9 @@ class PublishingGuard:
         # The current window was only partly observed.
         self._windows.begin_at(1 + self._windows.number_at(present.event_ts_us))
 
-    def _tell(self, event: str, message: str) -> None:
+    def _report(self, event: str, message: str) -> None:
         job, hold = self._job, self._job.publishing.hold
-        job.say(f"guard: {message}")
+        job.notify(f"guard: {message}")
         if self._webhook is not None:
             self._webhook.tell(
                 {
@@ -267,13 +270,13 @@ class PublishingGuard:
             try:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
-                job.say(f"guard: starting with a new baseline: {error}")
+                job.notify(f"guard: starting with a new baseline: {error}")
         if held is not None:
             self._good = held
             job.publishing.hold = Hold(
                 ("publishing was held when the job stopped",), job.clock.now_us(), held
             )
-            job.say(
+            job.notify(
                 f"guard: publishing is still held, replicas serve the checkpoint of epoch {held.epoch}; "
                 "it resumes when the data is normal, or with ps-admin resume publishing"
             )
@@ -291,4 +294,4 @@ class PublishingGuard:
             with location.writer(GUARD) as file:
                 file.write(encode_guard(self._guard))
         except PsError as error:
-            job.say(f"guard: cannot save the baseline: {error}")
+            job.notify(f"guard: cannot save the baseline: {error}")

@@ -8,68 +8,79 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.row_order import order_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.row_order import RowOrder
     from trilith.ps.server.port import ShardPort
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 R = TypeVar("R")
 
-_ANSWER_S = 60.0
+_CALL_TIMEOUT_S = 60.0
 
 
-def tables(job: Job) -> list[TableStatus]:
+def tables(job: CoordinatorContext) -> list[TableStatus]:
     """Return each table's status, summed over all shards. Raises ShardUnavailableError."""
-    by_shard = _ask_all(job, "tables", lambda port: port.tables())
+    by_shard = _request_all(job, "tables", lambda port: port.tables())
     return [_one_table([mine[number] for mine in by_shard]) for number in range(len(by_shard[0]))]
 
 
-def inspect_fid(job: Job, fid: int, table: str | None) -> list[InspectedRow]:
+def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[InspectedRow]:
     """Return the rows of one feature ID. Raises UnknownTableError, SpecError, ShardUnavailableError."""
     bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
     shard = int(even_shard_map(job.shards)[bucket])
     led = job.leaders.of(shard)
     if led is None:
         raise ShardUnavailableError(f"shard {shard}", "it is being replaced")
-    return led.seat.port.inspect_fid(fid, table)
+    return led.instance.port.inspect_fid(fid, table)
 
 
 def inspect_slot(
-    job: Job, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
+    job: CoordinatorContext, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
     """Summarize a slot across all shards. Raises UnknownTableError, SpecError, ShardUnavailableError."""
-    by_shard = _ask_all(job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order))
+    by_shard = _request_all(
+        job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
+    )
     return [
         _one_slot([mine[number] for mine in by_shard], rows, order)
         for number in range(len(by_shard[0]))
     ]
 
 
-def expire(job: Job, *, dry_run: bool = False, asked: Waiting = NOBODY) -> dict[str, int]:
+def expire(
+    job: CoordinatorContext, *, dry_run: bool = False, requested: WaitReporter = NO_REPORTER
+) -> dict[str, int]:
     """Delete expired rows and count them by table. ShardUnavailableError may leave the work partly done."""
     freed: dict[str, int] = {}
-    for mine in _ask_all(job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), asked):
+    for mine in _request_all(
+        job, "expire", lambda port: port.expire(job.term, dry_run=dry_run), requested
+    ):
         for table, rows in mine.items():
             freed[table] = freed.get(table, 0) + rows
     return freed
 
 
-def _ask_all(
-    job: Job, what: str, ask: Callable[[ShardPort], R], asked: Waiting = NOBODY
+def _request_all(
+    job: CoordinatorContext,
+    what: str,
+    ask: Callable[[ShardPort], R],
+    requested: WaitReporter = NO_REPORTER,
 ) -> list[R]:
     led = job.leaders.all()
     if len(led) < job.shards:
         missing = [shard for shard in range(job.shards) if shard not in led]
         raise ShardUnavailableError(f"shard {missing[0]}", "it is being replaced")
-    answers = job.fanout.each(what, led, lambda _, one: ask(one.seat.port), _ANSWER_S, asked)
+    answers = job.fanout.each(
+        what, led, lambda _, one: ask(one.instance.port), _CALL_TIMEOUT_S, requested
+    )
     answers.raise_first()
     return [answers.results[shard] for shard in sorted(led)]
 

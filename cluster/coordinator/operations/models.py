@@ -12,22 +12,22 @@ from trilith.base.redaction import printable_url
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.model_choice import check_servers
 from trilith.cluster.coordinator.model_scores import model_scores
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
-from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.serving.predict.inputs import input_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.coordinator.reports import TrainerState
-    from trilith.cluster.coordinator.under_way import Waiting
     from trilith.ps.store.serving_record import ModelSource, ServingRecord
     from trilith.serving.server.served_models import FollowedModel, ModelsReport, ModelStatus
 
 # How long to wait for the replicas to switch, which they do on their next heartbeat.
 _SWITCH_S = 30.0
-_ANSWER_S = 0.5
+_CALL_TIMEOUT_S = 0.5
 
 
 def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[ServedModel]:
@@ -80,7 +80,7 @@ def add_model(
     share: float,
     *,
     new_columns: bool,
-    asked: Waiting = NOBODY,
+    requested: WaitReporter = NO_REPORTER,
 ) -> None:
     """Add another job's model as a challenger, which gets `share` of the requests once it is ready.
 
@@ -89,9 +89,9 @@ def add_model(
     """
     job, choice = coordinator.job, coordinator.models
     check_servers(job)
-    asked.waits_for("the store of the other job")
+    requested.waits_for("the store of the other job")
     model = choice.read(source)
-    asked.goes_on()
+    requested.goes_on()
     if model.name in choice.names:
         raise SpecError(
             f"a model named {model.name} is already served; rename the other job (`job:` in its file), "
@@ -110,10 +110,12 @@ def add_model(
             record, shares=shares, sources=(*record.sources, replace(source, name=model.name))
         )
 
-    choice.change(added, model, asked)
+    choice.change(added, model, requested)
 
 
-def share_model(coordinator: Coordinator, name: str, share: float, asked: Waiting = NOBODY) -> None:
+def share_model(
+    coordinator: Coordinator, name: str, share: float, requested: WaitReporter = NO_REPORTER
+) -> None:
     """Set a challenger's share of the requests. Raises SpecError, StoreError."""
     choice = coordinator.models
     _check_known(choice.names, name)
@@ -128,10 +130,12 @@ def share_model(coordinator: Coordinator, name: str, share: float, asked: Waitin
         _check_shares(shares)
         return replace(record, shares=shares)
 
-    choice.change(shared, asked=asked)
+    choice.change(shared, requested=requested)
 
 
-def remove_model(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -> None:
+def remove_model(
+    coordinator: Coordinator, name: str, requested: WaitReporter = NO_REPORTER
+) -> None:
     """Remove a challenger. Its requests in flight still complete. Raises SpecError, StoreError."""
     choice = coordinator.models
     _check_known(choice.names, name)
@@ -150,11 +154,15 @@ def remove_model(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -
             sources=tuple(source for source in record.sources if source.name != name),
         )
 
-    choice.change(removed, asked=asked)
+    choice.change(removed, requested=requested)
 
 
 def promote(
-    coordinator: Coordinator, name: str, *, max_behind_s: float, asked: Waiting = NOBODY
+    coordinator: Coordinator,
+    name: str,
+    *,
+    max_behind_s: float,
+    requested: WaitReporter = NO_REPORTER,
 ) -> None:
     """Make another model the live one, without failing a request.
 
@@ -180,14 +188,14 @@ def promote(
         trainer = choice.trainers.of(name)
         state = "alive" if trainer is None else trainer.state
         _check_ready(name, _reports(coordinator), choice.faults.get(name), max_behind_s, state)  # 1
-        version = choice.change(promoted, asked=asked)  # 2, 3
+        version = choice.change(promoted, requested=requested)  # 2, 3
 
     def have_switched() -> bool:
-        asked.waits_for("every replica to switch")
+        requested.waits_for("every replica to switch")
         now = _reports(coordinator)
         return all(one.version >= version and one.live in ("", name) for one in now)
 
-    asked.changes()
+    requested.changes()
     if not members.wait_for(have_switched, _SWITCH_S):  # 4
         raise JobBusyError(
             f"{name} is now the live model, but not every replica has switched within {_SWITCH_S:g} s; "
@@ -275,9 +283,9 @@ def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_column
 
 def _check_shares(shares: dict[str, float]) -> None:
     if any(not 0.0 <= share <= 1.0 for share in shares.values()) or sum(shares.values()) > 1.0:
-        told = ", ".join(f"{name} {share:.4g}" for name, share in shares.items())
+        reported = ", ".join(f"{name} {share:.4g}" for name, share in shares.items())
         raise SpecError(
-            f"each traffic share must be from 0 to 1, and their sum at most 1; got {told}"
+            f"each traffic share must be from 0 to 1, and their sum at most 1; got {reported}"
         )
 
 

@@ -7,16 +7,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError, SpecError
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.cluster.coordinator.leaders import Occupant, ShardLeader
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.leaders import InstanceProcess, ShardLeader
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
-    STANDSTILL_S,
+    PAUSE_WORKERS_S,
     await_checkpoint,
-    await_upkeep,
+    await_maintenance,
     commit_present,
 )
 from trilith.cluster.coordinator.reports import ReshardReport
-from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ps.block.block import Cursor
 from trilith.ps.buckets import MAX_SHARDS
 from trilith.ps.routing_table import Leader
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.fleet import ShardSeat
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.fleet import ShardInstance
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -44,7 +44,7 @@ _LEAD_S = 60.0
 def reshard(
     coordinator: Coordinator,
     shards: int,
-    asked: Waiting = NOBODY,
+    requested: WaitReporter = NO_REPORTER,
     turn: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> ReshardReport:
     """Change the number of shards.
@@ -65,14 +65,14 @@ def reshard(
     """
     job, supervisor = coordinator.job, coordinator.supervisor
     _checked(coordinator, shards)
-    job.fleet.room_for(shards)
+    job.fleet.capacity_for(shards)
     there = _seated(job)
     supervisor.keep()
     try:
-        job.fleet.resize(shards, _ROOM_S, asked)  # 1
-        await_checkpoint(coordinator, asked)
+        job.fleet.resize(shards, _ROOM_S, requested)  # 1
+        await_checkpoint(coordinator, requested)
         with turn():
-            return _reshard(coordinator, shards, asked)
+            return _reshard(coordinator, shards, requested)
     except BaseException:
         if job.shards != shards:
             job.fleet.retire(max(there, job.shards))
@@ -82,27 +82,29 @@ def reshard(
         job.lifecycle.woken.set()
 
 
-def _reshard(coordinator: Coordinator, shards: int, asked: Waiting) -> ReshardReport:
+def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> ReshardReport:
     """Run steps 2 to 8. Validate again, because another operation may have changed the job."""
     job = coordinator.job
     store, specs = _checked(coordinator, shards)
     before = job.shards
-    await_upkeep(job, store, asked)
+    await_maintenance(job, store, requested)
     with (
-        store.upkeep_held(),
-        standstill(job, "resharding", STANDSTILL_S, asked),  # 2
-        coordinator.leadership.suspended(_REPLACED_S, asked),
-        coordinator.checkpoints.alone(asked),
+        store.maintenance_held(),
+        paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
+        coordinator.leadership.suspended(_REPLACED_S, requested),
+        coordinator.checkpoints.alone(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_present(coordinator, asked)  # 3
-        asked.changes()
+        present = commit_present(coordinator, requested)  # 3
+        requested.changes()
         try:
             at = Cursor(job.epochs.next(), job.store.draw())
             chains = store.reshard(present, shards, at)  # 4
-            seats = _restored(coordinator, specs, replace(present, shards=chains), asked)  # 5
+            instances = _restored(
+                coordinator, specs, replace(present, shards=chains), requested
+            )  # 5
             generation = job.store.draw()
-            led = _lead(job, seats, generation, asked)  # 6
+            led = _lead(job, instances, generation, requested)  # 6
             committed = _commit(coordinator, store, chains)  # 7
         except BaseException:
             # A process that was reused for a new shard no longer leads its old one.
@@ -150,14 +152,14 @@ def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
         generation=job.store.generation + 2,
         rows=0 if newest is None else sum(newest.rows.values()),
         seconds=0.0,
-        room=job.fleet.room_for(shards),
+        room=job.fleet.capacity_for(shards),
     )
 
 
-def _seated(job: Job) -> int:
+def _seated(job: CoordinatorContext) -> int:
     """Count the shards that have instances, including old shards that replicas still follow."""
     shards = job.shards
-    while job.fleet.seats(shards):
+    while job.fleet.instances(shards):
         shards += 1
     return shards
 
@@ -185,42 +187,54 @@ def _checked(
 
 
 def _restored(
-    coordinator: Coordinator, specs: Sequence[ShardSpec], manifest: Manifest, asked: Waiting
-) -> list[ShardSeat]:
+    coordinator: Coordinator,
+    specs: Sequence[ShardSpec],
+    manifest: Manifest,
+    requested: WaitReporter,
+) -> list[ShardInstance]:
     """Restore the new shards, and return their instances in shard order."""
     job, leadership = coordinator.job, coordinator.leadership
-    seats: dict[int, ShardSeat] = {}
+    instances: dict[int, ShardInstance] = {}
     for spec in specs:
         led = job.leaders.of(spec.shard)
-        found = [one.seat for one in leadership.candidates(spec.shard)]
+        found = [one.instance for one in leadership.candidates(spec.shard)]
         if not found:
             raise ShardUnavailableError(f"shard {spec.shard} of {len(specs)}", "no process is up")
-        idle = [seat for seat in found if led is None or seat.name != led.seat.name]
-        seats[spec.shard] = (idle or found)[0]
+        idle = [instance for instance in found if led is None or instance.name != led.instance.name]
+        instances[spec.shard] = (idle or found)[0]
     answers = job.fanout.each(
         "restore",
-        {shard: Occupant(seat, seat.process) for shard, seat in seats.items()},
-        lambda shard, one: leadership.restore(one.seat, specs[shard], len(specs), manifest),
+        {
+            shard: InstanceProcess(instance, instance.process)
+            for shard, instance in instances.items()
+        },
+        lambda shard, one: leadership.restore(one.instance, specs[shard], len(specs), manifest),
         _RESTORE_S,
-        asked,
+        requested,
     )
     answers.raise_first()
-    return [seats[spec.shard] for spec in specs]
+    return [instances[spec.shard] for spec in specs]
 
 
 def _lead(
-    job: Job, seats: Sequence[ShardSeat], generation: int, asked: Waiting
+    job: CoordinatorContext,
+    instances: Sequence[ShardInstance],
+    generation: int,
+    requested: WaitReporter,
 ) -> list[ShardLeader]:
     epoch = job.epochs.newest
     answers = job.fanout.each(
         "lead",
-        {shard: Occupant(seat, seat.process) for shard, seat in enumerate(seats)},
-        lambda _, one: one.seat.port.lead(job.term, generation, epoch=epoch),
+        {
+            shard: InstanceProcess(instance, instance.process)
+            for shard, instance in enumerate(instances)
+        },
+        lambda _, one: one.instance.port.lead(job.term, generation, epoch=epoch),
         _LEAD_S,
-        asked,
+        requested,
     )
     answers.raise_first()
     return [
-        ShardLeader(Leader(shard, status.address, generation), seats[shard], status.process)
+        ShardLeader(Leader(shard, status.address, generation), instances[shard], status.process)
         for shard, status in sorted(answers.results.items())
     ]

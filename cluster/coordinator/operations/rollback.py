@@ -6,29 +6,29 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import IncompatibleModelError, SpecError, StoreUnavailableError
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.cluster.coordinator.job import without_worker_state
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.context import without_worker_state
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
-    STANDSTILL_S,
+    PAUSE_WORKERS_S,
     await_checkpoint,
     commit_present,
 )
 from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import skips_from
 from trilith.cluster.coordinator.stream_state import state_in
-from trilith.cluster.coordinator.under_way import NOBODY
 from trilith.ingest.stream.offset_ranges import difference
+from trilith.ps.store.changed_fids import all_fids
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
-from trilith.ps.store.history import all_fids
 from trilith.ps.stream import stage_at
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.fanout import Answers
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.fanout import FanoutResults
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import RolledBack
     from trilith.ps.store.manifest import Manifest, Skips
 
@@ -39,15 +39,17 @@ _COMMIT_S = 60.0
 _RETRY_S = 0.5
 
 
-def prepare_rollback(coordinator: Coordinator, epoch: int, skips: Skips, asked: Waiting) -> None:
+def prepare_rollback(
+    coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter
+) -> None:
     """Validate a rollback and wait for the store, without blocking other operations."""
-    asked.waits_for("the store")
+    requested.waits_for("the store")
     _checked(coordinator.job, epoch, skips)
-    await_checkpoint(coordinator, asked)
+    await_checkpoint(coordinator, requested)
 
 
 def roll_back(
-    coordinator: Coordinator, epoch: int, skips: Skips, asked: Waiting = NOBODY
+    coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter = NO_REPORTER
 ) -> RollbackReport:
     """Roll back to a checkpoint, and read the stream again from there.
 
@@ -68,16 +70,16 @@ def roll_back(
     _, target, left_out = _checked(job, epoch, skips)
     learned_again = difference(job.ownership.skips, left_out)
     with (
-        standstill(job, "rollback", STANDSTILL_S, asked),  # 1
-        coordinator.leadership.suspended(_REPLACED_S, asked),
-        coordinator.checkpoints.alone(asked),
+        paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),  # 1
+        coordinator.leadership.suspended(_REPLACED_S, requested),
+        coordinator.checkpoints.alone(requested),
     ):
         began_s = job.clock.monotonic_s()
-        present = commit_present(coordinator, asked)  # 2
-        asked.changes()
+        present = commit_present(coordinator, requested)  # 2
+        requested.changes()
         generation = job.store.draw()  # 3
         try:
-            gone = _roll_back(job, target, present, generation, asked)  # 4
+            gone = _roll_back(job, target, present, generation, requested)  # 4
             manifest = _commit(coordinator, target, left_out)  # 5
         except Exception:
             # Include shards that did not respond, because their command may still arrive.
@@ -144,7 +146,9 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     )
 
 
-def _checked(job: Job, epoch: int, skips: Skips) -> tuple[CheckpointStore, Manifest, Skips]:
+def _checked(
+    job: CoordinatorContext, epoch: int, skips: Skips
+) -> tuple[CheckpointStore, Manifest, Skips]:
     """Validate a rollback, and return the store, the target checkpoint and the new skip ranges."""
     store = job.store.checkpoints("rollback")
     target = store.manifest_of(epoch)
@@ -160,8 +164,12 @@ def _checked(job: Job, epoch: int, skips: Skips) -> tuple[CheckpointStore, Manif
 
 
 def _roll_back(
-    job: Job, target: Manifest, present: Manifest, generation: int, asked: Waiting
-) -> Answers[int, RolledBack]:
+    job: CoordinatorContext,
+    target: Manifest,
+    present: Manifest,
+    generation: int,
+    requested: WaitReporter,
+) -> FanoutResults[int, RolledBack]:
     sent, there, epoch = (
         without_worker_state(target),
         without_worker_state(present),
@@ -170,9 +178,9 @@ def _roll_back(
     answers = job.fanout.each(
         "roll back",
         job.leaders.all(),
-        lambda _, one: one.seat.port.roll_back(job.term, sent, there, generation, epoch=epoch),
+        lambda _, one: one.instance.port.roll_back(job.term, sent, there, generation, epoch=epoch),
         _GO_BACK_S,
-        asked,
+        requested,
     )
     answers.raise_first()
     return answers

@@ -5,35 +5,37 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
-from trilith.cluster.coordinator.barrier import standstill
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, checkpoint_of
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.ps.store.maintenance import PAUSE_TIMEOUT_S
 from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.snapshots import create_snapshot as pin_snapshot
-from trilith.ps.store.upkeep import PAUSE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+    from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.job import Job
-    from trilith.cluster.coordinator.under_way import Waiting
-    from trilith.ps.store.catalog import Catalog
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.manifest import Manifest
 
 # How long workers may take to pause. A batch usually takes a fraction of a second.
-STANDSTILL_S = 60.0
-_LOOK_S = 0.1
+PAUSE_WORKERS_S = 60.0
+_POLL_S = 0.1
 
 
-def prepare_snapshot(coordinator: Coordinator, name: str, asked: Waiting) -> None:
+def prepare_snapshot(coordinator: Coordinator, name: str, requested: WaitReporter) -> None:
     """Validate the name and wait for the store, without blocking other operations."""
-    asked.waits_for("the store")
+    requested.waits_for("the store")
     check_name(coordinator.job.store.checkpoints("a snapshot"), name)
-    await_checkpoint(coordinator, asked)
+    await_checkpoint(coordinator, requested)
 
 
-def create_snapshot(coordinator: Coordinator, name: str, asked: Waiting = NOBODY) -> Checkpoint:
+def create_snapshot(
+    coordinator: Coordinator, name: str, requested: WaitReporter = NO_REPORTER
+) -> Checkpoint:
     """Commit a checkpoint and keep it under a name.
 
     1. Validate the name.
@@ -46,14 +48,14 @@ def create_snapshot(coordinator: Coordinator, name: str, asked: Waiting = NOBODY
     job = coordinator.job
     store = job.store.checkpoints("a snapshot")
     check_name(store, name)  # 1
-    with standstill(job, "a snapshot", STANDSTILL_S, asked):  # 2
-        manifest = commit_present(coordinator, asked, forced=True)  # 3
-    asked.changes()
+    with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
+        manifest = commit_present(coordinator, requested, forced=True)  # 3
+    requested.changes()
     return pin(store, name, manifest.at.epoch, job.clock)  # 4
 
 
 def commit_present(
-    coordinator: Coordinator, asked: Waiting = NOBODY, *, forced: bool = False
+    coordinator: Coordinator, requested: WaitReporter = NO_REPORTER, *, forced: bool = False
 ) -> Manifest:
     """Return a checkpoint of the shards' current state. The workers must be paused.
 
@@ -62,9 +64,9 @@ def commit_present(
     """
     checkpoints = coordinator.checkpoints
     manifest = (
-        checkpoints.commit_all(asked=asked)
+        checkpoints.commit_all(requested=requested)
         if forced
-        else checkpoints.commit(whole=True, asked=asked)
+        else checkpoints.commit(whole=True, requested=requested)
     )
     if manifest is None:
         manifest = coordinator.job.store.checkpoints("a checkpoint").present()
@@ -111,20 +113,22 @@ def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoi
         return _named(catalog, name)
 
 
-def await_checkpoint(coordinator: Coordinator, asked: Waiting) -> None:
+def await_checkpoint(coordinator: Coordinator, requested: WaitReporter) -> None:
     """Wait for a checkpoint in flight, so that workers are not paused while a slow store finishes it."""
-    with coordinator.checkpoints.alone(asked):
+    with coordinator.checkpoints.alone(requested):
         pass
 
 
-def await_upkeep(job: Job, store: CheckpointStore, asked: Waiting) -> None:
+def await_maintenance(
+    job: CoordinatorContext, store: CheckpointStore, requested: WaitReporter
+) -> None:
     """Wait for a running compaction. Unlike the wait to pause compaction, this one can be canceled."""
     by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
     while store.status().compacting and job.clock.monotonic_s() < by_s:
-        asked.waits_for("a compaction of the store to end")
-        if job.lifecycle.stopped.wait(_LOOK_S):
+        requested.waits_for("a compaction of the store to end")
+        if job.lifecycle.stopped.wait(_POLL_S):
             break
-    asked.goes_on()
+    requested.goes_on()
 
 
 def pruned(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
@@ -138,7 +142,7 @@ def pruned(store: CheckpointStore, *, dry_run: bool) -> PruneReport:
     )
 
 
-def _named(catalog: Catalog, name: str) -> Checkpoint:
+def _named(catalog: CheckpointCatalog, name: str) -> Checkpoint:
     for point in catalog.checkpoints():
         if name in point.pinned_by:
             return checkpoint_of(point, name)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
 from trilith.ps.net.access import DataAccess
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
     from trilith.ps.net.feed import Connect
     from trilith.ps.routing_table import Leader
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.tasks import RunTasks
-    from trilith.serving.heartbeat import Coordination, DesiredReplicaState, ReplicaHeartbeat
+    from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.ledger import BatchObserver
@@ -45,8 +45,8 @@ _FIRST_BASE_S = 60.0
 _JOIN_S = 30.0
 
 
-class LocalSeat:
-    """An in-process cluster.coordinator.fleet.ShardSeat, whose server is never restarted."""
+class LocalInstance:
+    """An in-process cluster.coordinator.fleet.ShardInstance, whose server is never restarted."""
 
     def __init__(self, name: str, server: ShardServer) -> None:
         self.name = name
@@ -124,7 +124,7 @@ class LocalFleet:
             has_readers=bool(replicas or plan.train.standbys), has_store=plan.store is not None
         )
         self._changed = threading.Condition()
-        self._seats: list[tuple[LocalSeat, ...]] = []
+        self._instances: list[tuple[LocalInstance, ...]] = []
         self._servers: dict[str, ShardServer] = {}
         self._replica_count = replicas
         self._workers: list[LocalWorker] = []
@@ -133,28 +133,30 @@ class LocalFleet:
 
     # The Fleet interface.
 
-    def seats(self, shard: int) -> Sequence[LocalSeat]:
-        seats = self._seats
-        return seats[shard] if shard < len(seats) else ()
+    def instances(self, shard: int) -> Sequence[LocalInstance]:
+        instances = self._instances
+        return instances[shard] if shard < len(instances) else ()
 
-    def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
+    def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         del deadline_s
-        asked.goes_on()
-        for shard in range(len(self._seats), shards):
-            names = [f"shard-{shard}.{seat}" for seat in range(1 + self._plan.train.standbys)]
-            self._seats.append(tuple(self._seat(name) for name in names))
+        requested.goes_on()
+        for shard in range(len(self._instances), shards):
+            names = [
+                f"shard-{shard}.{instance}" for instance in range(1 + self._plan.train.standbys)
+            ]
+            self._instances.append(tuple(self._instance(name) for name in names))
 
-    def room_for(self, shards: int) -> str | None:
+    def capacity_for(self, shards: int) -> str | None:
         """Return None, because local shards need no cluster capacity."""
         del shards
         return None
 
     def retire(self, shards: int) -> None:
-        gone = self._seats[shards:]
-        del self._seats[shards:]
-        for seat in (seat for seats in gone for seat in seats):
-            self._servers.pop(seat.name, None)
-            seat.port.close()
+        gone = self._instances[shards:]
+        del self._instances[shards:]
+        for instance in (instance for instances in gone for instance in instances):
+            self._servers.pop(instance.name, None)
+            instance.port.close()
 
     def let_go(self) -> None:
         """Do nothing, because nothing is restarted in one process."""
@@ -242,7 +244,7 @@ class LocalFleet:
     def adopt_replicas(
         self,
         coordinator: Coordinator,
-        hand_over: Callable[[Plan, Coordination, Connect], list[ReplicaProcess]],
+        hand_over: Callable[[Plan, ReplicaCoordination, Connect], list[ReplicaProcess]],
     ) -> None:
         """Take over the replicas that served while this process waited for the lease, instead of starting any."""
         self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
@@ -284,11 +286,11 @@ class LocalFleet:
     def close(self) -> None:
         """Stop the replicas and shard servers. Digests can still be computed afterward."""
         self.stop_replicas()
-        for seats in self._seats:
-            for seat in seats:
-                seat.port.close()
+        for instances in self._instances:
+            for instance in instances:
+                instance.port.close()
 
-    def _seat(self, name: str) -> LocalSeat:
+    def _instance(self, name: str) -> LocalInstance:
         store = self._plan.store
         server = ShardServer(
             name,
@@ -302,7 +304,7 @@ class LocalFleet:
         )
         server.address = name
         self._servers[name] = server
-        return LocalSeat(name, server)
+        return LocalInstance(name, server)
 
     def _reach(
         self, address: str, shard: int, shards: int, generation: int | None = None

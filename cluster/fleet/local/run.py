@@ -55,14 +55,14 @@ class LocalRun:
         on_progress: Callable[[RunProgress], None] | None = None,
         on_batch: BatchObserver | None = None,
         open_stream: OpenStream | None = None,
-        go_on_from: ResumeSpec | None = None,
-        say: Callable[[str], None] | None = None,
+        resume_from: ResumeSpec | None = None,
+        notify: Callable[[str], None] | None = None,
         prepare: Callable[[], None] | None = None,
         waiting: WaitingProcess | None = None,
     ) -> None:
         """Reserve the ports, then become the job's coordinator. Raises as JobPorts and Coordinator do.
 
-        say: Receives messages for the user, from any thread. on_batch: Called in the workers' threads.
+        notify: Receives messages for the user, from any thread. on_batch: Called in the workers' threads.
         open_stream: Overrides the plan's stream.
         prepare: Called after the store is acquired and validated, before weights are read.
         waiting: The state of a process that waited for the lease. This run takes over its replicas.
@@ -73,7 +73,7 @@ class LocalRun:
         self._on_progress = on_progress
         start_tracing(plan.tracing, plan.name)  # before servers and clients are created
         incidents = Incidents(clock)
-        self._say = incidents.beside(say or _nobody)
+        self._notify = incidents.beside(notify or _nobody)
         self.fleet = LocalFleet(
             plan,
             clock,
@@ -87,7 +87,7 @@ class LocalRun:
         self._ports = JobPorts(plan, *own)
         try:
             self.coordinator = Coordinator(
-                plan, self.fleet, clock=clock, say=self._say, go_on_from=go_on_from
+                plan, self.fleet, clock=clock, notify=self._notify, resume_from=resume_from
             )
         except BaseException:
             self._ports.release()
@@ -108,9 +108,9 @@ class LocalRun:
             self.coordinator.abandon(0.0)
             self.coordinator.job.store.close()
             raise
-        self._loop = ClosedLoop(plan, clock, self._say) if serve else None
+        self._loop = ClosedLoop(plan, clock, self._notify) if serve else None
         self._is_started = self._is_closed = False
-        self._told_s = clock.monotonic_s()
+        self._reported_s = clock.monotonic_s()
 
     def __enter__(self) -> Self:
         return self
@@ -187,7 +187,7 @@ class LocalRun:
         stop = stop or threading.Event()
         self._start()
         self.job.begin()
-        self._told_s = self._clock.monotonic_s()
+        self._reported_s = self._clock.monotonic_s()
         self.fleet.start_workers(self.coordinator, stop)
         failure = self._follow(stop, hold=hold)
         if failure is not None and hold:
@@ -202,12 +202,14 @@ class LocalRun:
 
         If the source fails again after a rollback, that is logged.
         """
-        told = self.coordinator.failure
+        reported = self.coordinator.failure
         while not stop.is_set():
             failure = self.coordinator.failure
-            if failure is not None and (told is None or failure.generation != told.generation):
-                self._say(str(failure.error))
-            told = failure
+            if failure is not None and (
+                reported is None or failure.generation != reported.generation
+            ):
+                self._notify(str(failure.error))
+            reported = failure
             self._raise_if_over()
             self._pause()
         self._finish()
@@ -256,8 +258,8 @@ class LocalRun:
     def _pause(self) -> None:
         """Report progress if it is due, then wait briefly for a heartbeat."""
         now_s = self._clock.monotonic_s()
-        if self._on_progress is not None and now_s - self._told_s >= _PROGRESS_INTERVAL_S:
-            self._told_s = now_s
+        if self._on_progress is not None and now_s - self._reported_s >= _PROGRESS_INTERVAL_S:
+            self._reported_s = now_s
             self._on_progress(self.progress())
         self.coordinator.job.members.wait_for_heartbeat(_POLL_S)
 

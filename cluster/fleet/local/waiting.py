@@ -28,11 +28,11 @@ from trilith.cluster.fleet.job_processes import make_replica, stop_together
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.job.checkpoint_model import load_checkpoint
 from trilith.job.errors import ClusterError
-from trilith.job.plan import Learned
+from trilith.job.plan import TrainedModel
 from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.routing_table import RoutingTable
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.routing_table import Leader
     from trilith.ps.store.manifest import Manifest
-    from trilith.serving.heartbeat import Coordination, ReplicaHeartbeat
+    from trilith.serving.heartbeat import ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.serving.server.served_models import FollowedModel
 
@@ -78,7 +78,7 @@ class WaitingProcess:
         self,
         plan: Plan,
         clock: Clock,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> None:
         """Raises NoStoreError, SpecError, StoreError."""
         if plan.store is None:
@@ -91,14 +91,14 @@ class WaitingProcess:
         self.replicas: list[ReplicaProcess] = []
         self._plan = plan
         self._clock = clock
-        self._say = say
+        self._notify = notify
         self._location = open_location(plan.store.url)
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
         self._is_held = False
         self._models = ServedModels(0, plan.name)
-        self._told: dict[str, str] = {}
-        self._fleet: tuple[Coordination, Connect] | None = None
+        self._reported: dict[str, str] = {}
+        self._fleet: tuple[ReplicaCoordination, Connect] | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -115,11 +115,11 @@ class WaitingProcess:
         `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
         the errors of take() except StoreInUseError.
         """
-        look_s, free_since_s = 0.0, None
+        poll_s, free_since_s = 0.0, None
         while not stop.is_set():
             now_s = self._clock.monotonic_s()
-            if now_s >= look_s:
-                look_s = now_s + _CHECKPOINT_S
+            if now_s >= poll_s:
+                poll_s = now_s + _CHECKPOINT_S
                 self._look(stop, on_serving)
             try:
                 holder = current_holder(self._location, self._clock.now_us())
@@ -128,7 +128,7 @@ class WaitingProcess:
                     return take()
                 free_since_s = None
                 if holder is not None:
-                    self._tell("lease", f"{holder} is training; this process waits for the lease")
+                    self._report("lease", f"{holder} is training; this process waits for the lease")
             except StoreInUseError:
                 free_since_s = None  # another waiting process was faster
             except (AdminStartError, ServerStartError):
@@ -137,12 +137,12 @@ class WaitingProcess:
             except StoreUnavailableError as error:
                 if not self.replicas:
                     raise
-                self._tell("lease", f"{error}; serving the weights already loaded")
+                self._report("lease", f"{error}; serving the weights already loaded")
             stop.wait(_LEASE_S)
         return None
 
     def hand_over(
-        self, plan: Plan, coordination: Coordination, connect: Connect
+        self, plan: Plan, coordination: ReplicaCoordination, connect: Connect
     ) -> list[ReplicaProcess]:
         """Switch the replicas to this process's shards, and return them. Raises RunError if the model changed."""
         if plan.shards[0].model != self._plan.shards[0].model:
@@ -169,7 +169,7 @@ class WaitingProcess:
     def _look(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
         """Update the replicas from the store, to match what the job's own servers serve."""
         if not self.replicas:
-            newest = Catalog(self._location).newest_whole()
+            newest = CheckpointCatalog(self._location).newest_intact()
             if newest is not None and newest.holds_all_shards and self._begin(newest, stop):
                 on_serving()
             return
@@ -179,13 +179,13 @@ class WaitingProcess:
                 for follower in self._followers:
                     follower.catch_up()
         except PsError as error:
-            self._tell("weights", f"keeping the current weights: {_why_stale(error)}")
+            self._report("weights", f"keeping the current weights: {_why_stale(error)}")
 
     def _heeds_hold(self) -> bool:
         """Load the last good checkpoint when the guard starts a hold, and return whether it is holding."""
         holds = is_held(self._location)
         if holds and not self._is_held:
-            self._load(Catalog(self._location).named(LAST_GOOD))
+            self._load(CheckpointCatalog(self._location).named(LAST_GOOD))
         self._is_held = holds
         for replica in self.replicas:
             replica.replica.is_held = holds
@@ -193,7 +193,7 @@ class WaitingProcess:
 
     def _begin(self, newest: Manifest, stop: threading.Event) -> bool:
         """Create the replicas and listen once they are ready. Return False if the checkpoint is damaged."""
-        plan = self._plan = self._plan.fitted(Learned(newest.description))
+        plan = self._plan = self._plan.fitted(TrainedModel(newest.description))
         self._read_models()
         for number in range(plan.serve.replicas):
             self._add_replica(number)
@@ -202,7 +202,7 @@ class WaitingProcess:
                 self._load(newest)
         except (CorruptFileError, FileMissingError) as error:
             # The lease holder will write a new checkpoint or fall back to an older one.
-            self._tell("weights", f"{error}; nothing is served until there is another checkpoint")
+            self._report("weights", f"{error}; nothing is served until there is another checkpoint")
             stop_together(self.replicas)
             del self.replicas[:], self._followers[:]
             return False
@@ -228,7 +228,7 @@ class WaitingProcess:
             impressions=self._impressions,
         )
         self.replicas.append(replica)
-        replica.start_unheard()
+        replica.start_without_listening()
         stored = StoredBlocks(
             self._location,
             model=specs[0].model,
@@ -242,7 +242,7 @@ class WaitingProcess:
 
     def _load(self, manifest: Manifest) -> None:
         for replica in self.replicas:
-            load_checkpoint(replica.replica, self._plan, self._location, manifest, self._say)
+            load_checkpoint(replica.replica, self._plan, self._location, manifest, self._notify)
 
     @cached_property
     def _impressions(self) -> AppendRecords | None:
@@ -268,16 +268,16 @@ class WaitingProcess:
                 replace(plan.follow_model(source), added=source.added) for source in record.sources
             ]
         except (PsError, ClusterError, ModelError) as error:
-            self._tell("models", f"cannot load the list of served models yet: {error}")
+            self._report("models", f"cannot load the list of served models yet: {error}")
             return
         live = record.live or plan.name
         self._models = ServedModels(record.version, live, dict(record.shares), tuple(followed))
 
-    def _tell(self, topic: str, message: str) -> None:
+    def _report(self, topic: str, message: str) -> None:
         """Log a message unless it repeats the last one on this topic."""
-        if self._told.get(topic) != message:
-            self._told[topic] = message
-            self._say(message)
+        if self._reported.get(topic) != message:
+            self._reported[topic] = message
+            self._notify(message)
 
 
 def _why_stale(error: PsError) -> str:

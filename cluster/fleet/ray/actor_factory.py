@@ -19,7 +19,7 @@ from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.cluster.fleet.ray.actors import make_events
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.events_actor import EventsActor
-from trilith.cluster.fleet.ray.shard_actor import JobShardActor, settle
+from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.open_events import events_address
 from trilith.job.warmup import warm_up
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.plan import Learned, Plan
+    from trilith.job.plan import Plan, TrainedModel
     from trilith.ps.net.access import DataAccess
     from trilith.ps.routing_table import Leader
     from trilith.serving.config import ServingConfig
@@ -63,12 +63,12 @@ class JobActorFactory:
     access: DataAccess
     events: EventsPlace | None = None
     run: int = 0
-    learned: Learned | None = None
+    learned: TrainedModel | None = None
 
-    def shard(self, seat: str) -> tuple[type, tuple[Any, ...]]:
+    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
         plan = self.job.plan(source=False)
         spec = ShardActorSpec(
-            seat,
+            instance,
             self.store,
             self.access,
             tracing=plan.tracing,
@@ -97,7 +97,7 @@ class JobActorFactory:
     def _events_at(self) -> str | None:
         return None if self.events is None else self.events.address
 
-    def _known(self) -> Learned:
+    def _known(self) -> TrainedModel:
         if self.learned is None:
             raise RuntimeError("an actor was made before the coordinator chose the model")
         return self.learned
@@ -107,10 +107,15 @@ class WorkingWorker(WorkerActor):
     """A worker actor that starts running when it is created."""
 
     def __init__(
-        self, job: Shipped, learned: Learned, access: DataAccess, events_at: str | None, number: int
+        self,
+        job: Shipped,
+        learned: TrainedModel,
+        access: DataAccess,
+        events_at: str | None,
+        number: int,
     ) -> None:
         """Raises the errors of resolving the job, and SourceError if the stream is missing."""
-        settle(self)
+        set_up_process(self)
         super().__init__(partial(_make_worker, job, learned, access, events_at, number))
         self.run()
 
@@ -121,14 +126,14 @@ class ServingReplica(ReplicaActor):
     def __init__(
         self,
         job: Shipped,
-        learned: Learned,
+        learned: TrainedModel,
         access: DataAccess,
         events_at: str | None,
         number: int,
         run: int,
     ) -> None:
         """Raises the errors of resolving the job, and ServerStartError."""
-        settle(self)
+        set_up_process(self)
         self._plan = plan = job.plan(source=False).fitted(learned)
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
@@ -164,7 +169,7 @@ def node() -> tuple[str, str]:
 
 
 def _make_worker(
-    job: Shipped, learned: Learned, access: DataAccess, events_at: str | None, number: int
+    job: Shipped, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
 ) -> WorkerLoop:
     plan, clock = job.plan(source=True, events_at=events_at).fitted(learned), SystemClock()
     start_tracing(plan.tracing, plan.name)

@@ -20,8 +20,8 @@ from trilith.cluster.fleet.ray.names import (
     coordinator_name,
     events_name,
 )
-from trilith.cluster.fleet.ray.placement import find_room, node_of
-from trilith.job.operator_sections import NeedsSection
+from trilith.cluster.fleet.ray.placement import find_group, node_of
+from trilith.job.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,26 +36,26 @@ _COORDINATOR_THREADS = 64
 # takeover after a kill from 1.8 s to 0.8 s.
 _WATCHFUL = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
 # Ray ignores the preferred machine of an actor that requests no resources.
-_NEXT_TO_NOTHING = NeedsSection(num_cpus=0, memory_bytes=1 << 20)
+_NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
 
 
 def make_member(
     name: str,
     actor: type,
     args: tuple[Any, ...],
-    needs: NeedsSection,
+    needs: ResourcesSection,
     room: str,
     bundle: int,
 ) -> ActorHandle:
     """Get or create a named actor in a placement group's bundle. Raises ValueError if the group is missing."""
     strategy = PlacementGroupSchedulingStrategy(
-        placement_group=find_room(room), placement_group_bundle_index=bundle
+        placement_group=find_group(room), placement_group_bundle_index=bundle
     )
     return _make(actor, args, needs, name, _THREADS, strategy)
 
 
 def make_coordinator(
-    job: str, actor: type, args: tuple[Any, ...], needs: NeedsSection
+    job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection
 ) -> ActorHandle:
     """Start the coordinator's actor on the machine of its granted placement group. Raises ValueError.
 
@@ -65,7 +65,7 @@ def make_coordinator(
     name = coordinator_name(job)
     strategy: object
     if needs.memory_bytes or needs.custom:
-        strategy = PlacementGroupSchedulingStrategy(find_room(name), 0)
+        strategy = PlacementGroupSchedulingStrategy(find_group(name), 0)
     else:
         needs = _NEXT_TO_NOTHING
         strategy = NodeAffinitySchedulingStrategy(node_of(name), soft=True)
@@ -73,7 +73,7 @@ def make_coordinator(
 
 
 def make_events(
-    job: str, actor: type, args: tuple[Any, ...], needs: NeedsSection, node_id: str
+    job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection, node_id: str
 ) -> ActorHandle:
     """Get or create the events service's actor, pinned to one machine."""
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
@@ -91,7 +91,7 @@ def find_actor(name: str) -> ActorHandle | None:
         return None
 
 
-def held_here(needs: NeedsSection) -> tuple[str, dict[str, float]]:
+def held_here(needs: ResourcesSection) -> tuple[str, dict[str, float]]:
     """Return this machine's ID and an actor's resources, as plain values that any release can read."""
     return ray.get_runtime_context().get_node_id(), needs.bundle()
 
@@ -133,7 +133,7 @@ def _killer() -> Any:
 def _make(
     actor: type,
     args: tuple[Any, ...],
-    needs: NeedsSection,
+    needs: ResourcesSection,
     name: str,
     threads: int,
     strategy: object,

@@ -24,22 +24,22 @@ def call(
     if handle is None:
         raise ShardUnavailableError(where, "its process has not been started yet")
     try:
-        asked = getattr(handle, method).remote(*args, **named)
+        requested = getattr(handle, method).remote(*args, **named)
     except RayError as error:
-        raise ShardUnavailableError(where, said(error)) from error
-    return answer_of(where, method, asked, deadline_s)
+        raise ShardUnavailableError(where, error_line(error)) from error
+    return result_of(where, method, requested, deadline_s)
 
 
-def answer_of(where: str, what: str, asked: ObjectRef, deadline_s: float) -> Any:
+def result_of(where: str, what: str, requested: ObjectRef, deadline_s: float) -> Any:
     """Wait for the result of a call or task, which error messages name `what`. Raises as call() does."""
     try:
-        return ray.get(asked, timeout=deadline_s)
+        return ray.get(requested, timeout=deadline_s)
     except GetTimeoutError as error:
         raise ShardUnavailableError(where, f"no response to {what} in {deadline_s:g} s") from error
     except RayTaskError as error:
         raise raised(error) from error
     except RayError as error:
-        raise ShardUnavailableError(where, said(error)) from error
+        raise ShardUnavailableError(where, error_line(error)) from error
 
 
 def raised(error: RayTaskError) -> BaseException:
@@ -49,7 +49,7 @@ def raised(error: RayTaskError) -> BaseException:
     return error if cause is None else cause
 
 
-def said(error: BaseException) -> str:
+def error_line(error: BaseException) -> str:
     """Return the one line of a Ray error that gives the reason."""
     if isinstance(error, RayTaskError):
         cause = raised(error)

@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from trilith.base.clock import Clock
-    from trilith.cluster.fleet.ray.report import JobGlance, JobResult
+    from trilith.cluster.fleet.ray.report import JobPoll, JobResult
     from trilith.cluster.fleet.ray.shipping import Shipped
     from trilith.cluster.progress import RunProgress
 
-_LOOK_S = 0.25
-_LOOK_DEADLINE_S = 10.0
+_POLL_S = 0.25
+_POLL_DEADLINE_S = 10.0
 # Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
 # Time for workers to pause, the last checkpoint, replicas' last requests, and the digest.
@@ -51,7 +51,7 @@ class ClusterRun:
         run: int,
         *,
         attached: bool,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         step: Callable[[str], None],
         clock: Clock,
     ) -> None:
@@ -60,17 +60,17 @@ class ClusterRun:
         self._run = run
         self.attached = attached
         self.has_begun = self.failed = self.ended_elsewhere = False
-        self._say = say
+        self._notify = notify
         self._step = step
         self._clock = clock
         # The coordinator's process ID, and how many of its messages have been passed on.
         self._heard: tuple[str | None, int] = (None, 0)
-        self._told_serving: set[str] = set()
-        self._told_http: set[str] = set()
-        self._told_admin: str | None = None
-        self._told_page: str | None = None
-        self._told_events = self._has_finished = self._has_reached_end = False
-        self._told_step: str | None = None
+        self._reported_serving: set[str] = set()
+        self._reported_http: set[str] = set()
+        self._reported_admin: str | None = None
+        self._reported_page: str | None = None
+        self._reported_events = self._has_finished = self._has_reached_end = False
+        self._reported_step: str | None = None
         self._name = secrets.token_hex(8)
         self._result: JobResult | None = None
         self._is_detached = False
@@ -81,18 +81,18 @@ class ClusterRun:
         on_progress: Callable[[RunProgress], None],
         *,
         hold: bool = False,
-    ) -> JobGlance | None:
+    ) -> JobPoll | None:
         """Report progress until the stream ends (unless `hold`), `stop` is set, or another command stops the
         job.
 
         Returns the last status. Raises the job's startup error, ReplacedError if another command took the job
         over, or RunError if the coordinator is gone or, without `hold`, stays unresponsive.
         """
-        glance: JobGlance | None = None
+        poll: JobPoll | None = None
         lost_since_s: float | None = None
         while not stop.is_set():
             try:
-                glance = self._look()
+                poll = self._look()
             except ShardUnavailableError as error:
                 now_s = self._clock.monotonic_s()
                 self._check_there()
@@ -108,18 +108,18 @@ class ClusterRun:
                         if self.has_begun
                         else " yet"
                     )
-                    self._say(f"{error.where} does not respond{so}")
+                    self._notify(f"{error.where} does not respond{so}")
             else:
                 if lost_since_s is not None:
                     lost_since_s = None
-                    self._say("the coordinator is responding again")
+                    self._notify("the coordinator is responding again")
                 if self._result is not None:
-                    return glance
-                if self._tell(glance, on_progress) and not hold:
-                    self._has_reached_end = glance.failure is None
-                    return glance
-            stop.wait(_LOOK_S)
-        return glance
+                    return poll
+                if self._report(poll, on_progress) and not hold:
+                    self._has_reached_end = poll.failure is None
+                    return poll
+            stop.wait(_POLL_S)
+        return poll
 
     def finish(self, *, digest: bool = False) -> JobResult:
         """Stop the job gracefully and return its result. Raises RunError if that fails."""
@@ -148,7 +148,7 @@ class ClusterRun:
     def detach(self) -> None:
         """Leave the job running when this command ends."""
         self._is_detached = True
-        self._say(
+        self._notify(
             f"{self.job.name} keeps running; end it with trilith stop. Run the same command to attach "
             "again if its coordinator is healthy; otherwise use trilith serve --replace"
         )
@@ -172,11 +172,11 @@ class ClusterRun:
             return
         # A replacing command does not touch a job that has finished.
         if not self._has_finished and is_being_replaced(name):
-            self._say(f"another command is replacing {name}, so its processes are left running")
+            self._notify(f"another command is replacing {name}, so its processes are left running")
             return
         if not self.attached:
             self._step("stopping the job's processes")
-        end_run(name, self._run, self._say, self._clock)
+        end_run(name, self._run, self._notify, self._clock)
 
     def _may_be_serving(self) -> bool:
         """Return whether clients may depend on a replica of this run. A silent one counts unless the job has never begun."""
@@ -184,7 +184,7 @@ class ClusterRun:
             own = [one for one in find_replicas(self.job.name) if one.run == self._run]
         except RayError:  # the head is unreachable
             return True
-        return any(one.may_answer and (self.has_begun or one.standing is not None) for one in own)
+        return any(one.may_response and (self.has_begun or one.state is not None) for one in own)
 
     def _is_superseded(self) -> bool:
         """Return whether this run's coordinator is gone and another run owns, or will own, what is left."""
@@ -192,7 +192,7 @@ class ClusterRun:
         found = find_coordinator(name)
         if found is not None:
             return actor_id(found) != actor_id(self._coordinator)
-        own = (one.standing for one in find_replicas(name) if one.run == self._run)
+        own = (one.state for one in find_replicas(name) if one.run == self._run)
         return is_being_replaced(name) or any(one and one["is_behind"] for one in own)
 
     def _check_own(self) -> None:
@@ -200,24 +200,24 @@ class ClusterRun:
             self.ended_elsewhere = True
             raise ReplacedError(self.job.name)
 
-    def _look(self) -> JobGlance:
-        def look() -> JobGlance:
+    def _look(self) -> JobPoll:
+        def look() -> JobPoll:
             handle, seen = self._coordinator, (*self._heard, self._name)
-            glance: JobGlance = call("the coordinator", handle, "look", _LOOK_DEADLINE_S, *seen)
-            return glance
+            poll: JobPoll = call("the coordinator", handle, "look", _POLL_DEADLINE_S, *seen)
+            return poll
 
-        glance = look()
-        if glance.result is not None:
-            self._result, self.ended_elsewhere = glance.result, True
-            self._say(
+        poll = look()
+        if poll.result is not None:
+            self._result, self.ended_elsewhere = poll.result, True
+            self._notify(
                 f"{self.job.name} is being replaced by another command; its replicas keep serving until "
                 "the new ones are ready"
-                if glance.result.is_handed_over
+                if poll.result.is_handed_over
                 else f"{self.job.name} was stopped by another command (trilith stop, or another driver)"
             )
             with suppress(PsError):
                 look()  # This tells the coordinator that it need not wait for this process.
-        return glance
+        return poll
 
     def _check_there(self) -> None:
         """Raise ReplacedError or RunError if this run's coordinator is gone. Needs a reachable head."""
@@ -229,37 +229,37 @@ class ClusterRun:
                     "command again to resume from the newest checkpoint"
                 )
 
-    def _tell(self, glance: JobGlance, on_progress: Callable[[RunProgress], None]) -> bool:
+    def _report(self, poll: JobPoll, on_progress: Callable[[RunProgress], None]) -> bool:
         """Pass on the job's messages and progress, and return whether the job has ended or failed."""
-        for message in glance.said:
-            self._say(message)
-        before = self._heard[1] if self._heard[0] == glance.process else 0
-        self._heard = (glance.process, before + len(glance.said))
-        if glance.step is not None:
-            if glance.failure is not None:
+        for message in poll.said:
+            self._notify(message)
+        before = self._heard[1] if self._heard[0] == poll.process else 0
+        self._heard = (poll.process, before + len(poll.said))
+        if poll.step is not None:
+            if poll.failure is not None:
                 self.failed = True
-                raise glance.failure
-            if glance.step != self._told_step:
-                self._told_step = glance.step
-                self._step(glance.step)
+                raise poll.failure
+            if poll.step != self._reported_step:
+                self._reported_step = poll.step
+                self._step(poll.step)
             return False
         self.has_begun = True
-        if glance.admin is not None and glance.admin != self._told_admin:
-            self._told_admin = glance.admin
-            self._say(f"ps-admin reaches this job at {glance.admin}")
-        if glance.page is not None and glance.page != self._told_page:
-            self._told_page = glance.page
-            self._say(f"status page: {glance.page}")
-        if glance.events is not None and not self._told_events:
-            self._told_events = True
-            self._say(f"accepting events on {glance.events}")
+        if poll.admin is not None and poll.admin != self._reported_admin:
+            self._reported_admin = poll.admin
+            self._notify(f"ps-admin reaches this job at {poll.admin}")
+        if poll.page is not None and poll.page != self._reported_page:
+            self._reported_page = poll.page
+            self._notify(f"status page: {poll.page}")
+        if poll.events is not None and not self._reported_events:
+            self._reported_events = True
+            self._notify(f"accepting events on {poll.events}")
         # A new coordinator has no replica heartbeats yet.
-        if glance.http and set(glance.http) != self._told_http:
-            self._told_http = set(glance.http)
-            self._say(f"serving HTTP at {', '.join(glance.http)}")
-        if glance.serving and set(glance.serving) != self._told_serving:
-            self._told_serving = set(glance.serving)
-            self._say(f"serving {self.job.name} on {', '.join(glance.serving)}")
-        if glance.progress is not None:
-            on_progress(glance.progress)
-        return glance.ended or glance.failure is not None
+        if poll.http and set(poll.http) != self._reported_http:
+            self._reported_http = set(poll.http)
+            self._notify(f"serving HTTP at {', '.join(poll.http)}")
+        if poll.serving and set(poll.serving) != self._reported_serving:
+            self._reported_serving = set(poll.serving)
+            self._notify(f"serving {self.job.name} on {', '.join(poll.serving)}")
+        if poll.progress is not None:
+            on_progress(poll.progress)
+        return poll.ended or poll.failure is not None

@@ -17,7 +17,7 @@ from trilith.cluster.fleet.ray.names import NAMESPACE
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ANSWER_S = 10.0
+CALL_TIMEOUT_S = 10.0
 _AUTO = "auto"
 _CLIENT = "ray://"
 # Methods of Ray's head and client server that accept an empty request.
@@ -30,7 +30,7 @@ _DIAL_S = 3.0
 
 @contextmanager
 def connected(
-    address: str, *, deadline_s: float = ANSWER_S, show_logs: bool = False
+    address: str, *, deadline_s: float = CALL_TIMEOUT_S, show_logs: bool = False
 ) -> Iterator[str]:
     """Connect to a Ray cluster as a driver, yield its host:port, and shut the connection down afterward.
 
@@ -56,7 +56,7 @@ def connected(
         ray.shutdown()
         raise ClusterUnreachableError(found, _first_line(error)) from error
     try:
-        with nullcontext() if show_logs else internals.hushed():
+        with nullcontext() if show_logs else internals.quiet_ray():
             yield found.removeprefix(_CLIENT)
     except (GetTimeoutError, RpcError) as error:
         raise RunError(
@@ -137,7 +137,7 @@ def _ways(address: str, host: str) -> list[str]:
     """Return the host and the address that Ray substitutes for loopback, which it would retry for minutes."""
     if address.startswith(_CLIENT):
         return [host]
-    meant = internals.meant_by(host)
+    meant = internals.resolved_host(host)
     return [host] if meant == host else [host, meant]
 
 

@@ -13,10 +13,10 @@ from ray.exceptions import GetTimeoutError, RayError
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError
 from trilith.cluster.fleet.ray.actors import end_hung, find_coordinator
-from trilith.cluster.fleet.ray.calls import call, said
+from trilith.cluster.fleet.ray.calls import call, error_line
 from trilith.cluster.fleet.ray.internals import begun_actors
 from trilith.cluster.fleet.ray.names import coordinator_name
-from trilith.cluster.fleet.ray.watch import Patience
+from trilith.cluster.fleet.ray.watch import HangTimeout
 from trilith.worker.heartbeat_deltas import DeltaSender
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class ActorCoordination:
         self._handle: ActorHandle | None = None
         # The coordinator process that has responded, if any. A starting process never counts as hung.
         self._process: ActorProcess | None = None
-        self._patience = Patience()
+        self._timeout = HangTimeout()
         self._deltas = DeltaSender(partial(self._call, "worker_delta"))
 
     def worker_heartbeat(self, report: WorkerHeartbeat) -> DesiredWorkerState:
@@ -60,43 +60,43 @@ class ActorCoordination:
             return self._call_current(method, *report)
         except RayError as error:
             raise JobBusyError(
-                f"cannot look up the coordinator of {self._job}: {said(error)}"
+                f"cannot look up the coordinator of {self._job}: {error_line(error)}"
             ) from error
 
     def _call_current(self, method: str, *report: object) -> Any:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:
-            answer = call("the coordinator", self._handle, method, _REPORT_S, *report)
+            respond = call("the coordinator", self._handle, method, _REPORT_S, *report)
         except JobBusyError:  # it responds, but is starting or has been replaced
-            self._note_answer()
+            self._record_response()
             raise
         except ShardUnavailableError as error:
-            self._note_silence(error)
+            self._record_silence(error)
             self._handle = None  # there may be a new coordinator by now
             raise JobBusyError(
                 f"the coordinator of {self._job} does not respond: {error.why}"
             ) from error
-        self._note_answer()
-        return answer
+        self._record_response()
+        return respond
 
-    def _note_answer(self) -> None:
+    def _record_response(self) -> None:
         if self._process is None:
             self._process = self._process_now()
 
     def _process_now(self) -> ActorProcess | None:
         return begun_actors().get(coordinator_name(self._job))
 
-    def _note_silence(self, error: ShardUnavailableError) -> None:
+    def _record_silence(self, error: ShardUnavailableError) -> None:
         """Kill the coordinator if it also misses a pulse. One timeout may be a slow operation or a local pause."""
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
-        longest_s = self._patience.seconds(self._clock.monotonic_s())
+        longest_s = self._timeout.seconds(self._clock.monotonic_s())
         try:
             call("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
         except ShardUnavailableError as silence:
-            self._patience.spend(self._clock.monotonic_s())
+            self._timeout.spend(self._clock.monotonic_s())
             if isinstance(silence.__cause__, GetTimeoutError) and self._process_now() == before:
                 logger.warning("the coordinator of %s is hung; restarting it", self._job)
                 end_hung(self._handle, coordinator_name(self._job))

@@ -30,12 +30,12 @@ from trilith.cluster.fleet.ray.followers import Followers
 from trilith.cluster.fleet.ray.internals import is_current_process
 from trilith.cluster.fleet.ray.old_replicas import TakeOver
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
-from trilith.cluster.fleet.ray.report import JobGlance, JobResult, stages_of
-from trilith.cluster.fleet.ray.shard_actor import settle
+from trilith.cluster.fleet.ray.report import JobPoll, JobResult, stages_of
+from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
 from trilith.ingest.errors import SourceError
-from trilith.job.plan import Learned
+from trilith.job.plan import TrainedModel
 from trilith.ps.store.description import describe
 from trilith.worker.heartbeat_deltas import DeltaReceiver
 
@@ -57,9 +57,9 @@ logger = logging.getLogger(__name__)
 _COMPILE_S = 240.0
 # Running processes respond within this time. A successor waits for the others in the background.
 _ADOPT_S = 3.0
-_SAY_S = 1.0
+_NOTIFY_S = 1.0
 # How often to fetch the shards' table statistics.
-_LOOK_S = 1.0
+_POLL_S = 1.0
 _AGAIN_S = 2.0
 _LISTED_S, _LISTED_POLL_S = 60.0, 0.02
 # How long workers and replicas get to exit gracefully, including requests in flight.
@@ -88,7 +88,7 @@ class CoordinatorActor:
 
         `wanted` applies only to a fresh start. See JobActorFactory for the other arguments.
         """
-        settle(self)
+        set_up_process(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
         self._job = job
         self._plan = job.plan(source=False)
@@ -104,9 +104,11 @@ class CoordinatorActor:
         self._said: list[str] = []
         self._incidents = Incidents(self._clock)
         self._factory = JobActorFactory(job, self._store_url, access, events, run)
-        self._take_over = TakeOver(job.name, run, self._clock, self._say)
+        self._take_over = TakeOver(job.name, run, self._clock, self._notify)
         self._is_handed_over = False
-        self._fleet = RayFleet(job.name, self._plan.cluster, self._factory, self._clock, self._say)
+        self._fleet = RayFleet(
+            job.name, self._plan.cluster, self._factory, self._clock, self._notify
+        )
         self._running: RunningJob | None = None
         self._step: str | None = "starting"
         self._failure: Exception | None = None
@@ -140,7 +142,7 @@ class CoordinatorActor:
 
     def hear(self, message: str) -> None:
         """Pass another process's message on to the commands that follow the job."""
-        self._say(message)
+        self._notify(message)
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         return self._in_charge().coordinator.worker_heartbeat(heartbeat)
@@ -157,20 +159,20 @@ class CoordinatorActor:
                 return desired
         raise JobBusyError("this replica's run has been replaced by a newer run")
 
-    def look(self, process: str | None, seen: int, follower: str) -> JobGlance:
+    def look(self, process: str | None, seen: int, follower: str) -> JobPoll:
         """Return the job's status, with the messages after the first `seen` (all, if `process` is outdated).
 
         `follower` identifies the polling command, so that each command receives the job's final result.
         """
-        self._followers.note(follower, ended=self._result is not None)
+        self._followers.record(follower, ended=self._result is not None)
         running = self._running
         said = tuple(self._said[seen if process == self._process else 0 :])
         if running is None:
-            return JobGlance(self._process, self._step, said, failure=self._failure)
+            return JobPoll(self._process, self._step, said, failure=self._failure)
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
-        return JobGlance(
+        return JobPoll(
             process=self._process,
             step=self._step,
             said=said,
@@ -210,8 +212,8 @@ class CoordinatorActor:
             self._is_handed_over = True
             return {}
         result = self._finish("", digest=False, hands_over=True)
-        told = {"examples": result.progress.examples, "unsaved": result.unsaved}
-        return told if result.is_handed_over else None
+        reported = {"examples": result.progress.examples, "unsaved": result.unsaved}
+        return reported if result.is_handed_over else None
 
     def stay(self) -> None:
         """Block until the job has stopped gracefully."""
@@ -252,7 +254,7 @@ class CoordinatorActor:
                 self._fleet.close()
                 self._ended.set()
             result = self._result
-        self._followers.wait_told(but=follower)  # 4
+        self._followers.wait_reported(but=follower)  # 4
         return result
 
     def _in_charge(self) -> RunningJob:
@@ -270,7 +272,7 @@ class CoordinatorActor:
                 if not self._is_successor or not isinstance(error, PsError | SourceError):
                     self._failure = _portable(error)
                     return
-                self._say(f"{error}; retrying")
+                self._notify(f"{error}; retrying")
                 self._ended.wait(_AGAIN_S)
             else:
                 return
@@ -301,13 +303,13 @@ class CoordinatorActor:
             self._plan,
             self._fleet,
             clock=self._clock,
-            say=self._say,
-            go_on_from=self._wanted,
+            notify=self._notify,
+            resume_from=self._wanted,
             successor=self._is_successor,
             is_replaced=True,
             is_current=self._is_current,
         )
-        self._factory.learned = Learned(describe(coordinator.plan.shards))
+        self._factory.learned = TrainedModel(describe(coordinator.plan.shards))
         try:
             running = RunningJob(
                 coordinator, self._incidents, self._fleet.joining, is_replaced=True
@@ -330,7 +332,7 @@ class CoordinatorActor:
             coordinator.abandon()
             coordinator.job.store.close()
             raise
-        self._tell_idle()
+        self._report_idle()
         ports.release("admin")
         running.start_admin()  # 4
         running.begin()
@@ -349,7 +351,7 @@ class CoordinatorActor:
         """Wait for all processes. Raises ProcessStartError, or FencedError if the store was taken over."""
         until_s = self._clock.monotonic_s() + limit_s
         everybody = len(self._fleet.members)
-        while missing := self._fleet.wait_up(_SAY_S):
+        while missing := self._fleet.wait_up(_NOTIFY_S):
             # Starting may take minutes, so renew and check the lease.
             with suppress(StoreUnavailableError):
                 coordinator.job.store.check()
@@ -362,21 +364,21 @@ class CoordinatorActor:
                 why = missing[0].fault or f"no response in {limit_s:g} s"
                 raise ProcessStartError(missing[0].name, why)
 
-    def _tell_idle(self) -> None:
+    def _report_idle(self) -> None:
         workers, partitions = self._fleet.workers, len(self._plan.source.partitions())
         if workers > partitions:
-            self._say(
+            self._notify(
                 f"the job has {workers} workers for {partitions} stream partition(s), so "
                 f"{workers - partitions} of them stay idle as spares"
             )
 
     def _look_at_tables(self, running: RunningJob) -> None:
-        while not self._ended.wait(_LOOK_S):
+        while not self._ended.wait(_POLL_S):
             running.look()
 
-    def _say(self, message: str) -> None:
+    def _notify(self, message: str) -> None:
         """Log a message for the following commands, dropping consecutive repeats."""
-        self._incidents.note(message)
+        self._incidents.record(message)
         if self._said[-1:] != [message] and len(self._said) < _MOST_SAID:
             self._said.append(message)
 

@@ -11,7 +11,7 @@ from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
 from trilith.cluster.fleet.ray.calls import call
 from trilith.cluster.fleet.ray.names import events_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
-from trilith.cluster.fleet.ray.placement import release, replica_rooms, rooms_held, wait_released
+from trilith.cluster.fleet.ray.placement import groups_held, release, replica_groups, wait_released
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
 
-_LOOK_S = 0.25
-_ASK_S = 10.0
+_POLL_S = 0.25
+_CALL_TIMEOUT_S = 10.0
 _GONE_S = 20.0
 
 
@@ -36,10 +36,10 @@ def end_all(
             end(name)
         if clock.monotonic_s() >= until_s:
             raise RunError(f"could not stop {', '.join(names)}; inspect them with: ray list actors")
-        pause.wait(_LOOK_S)
+        pause.wait(_POLL_S)
     last = max((one.number for one in but), default=-1)
-    needed = {name for name, numbers in replica_rooms(job).items() if numbers.start <= last}
-    rooms = [name for name in rooms_held(job) if name not in needed]
+    needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
+    rooms = [name for name in groups_held(job) if name not in needed]
     release(job, rooms)
     if not wait_released(rooms, clock):
         raise RunError(
@@ -47,14 +47,14 @@ def end_all(
         )
 
 
-def end_run(job: str, run: int, say: Callable[[str], None], clock: Clock) -> None:
+def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises as end_all() does."""
-    old = [one for one in find_replicas(job, but_run=run) if one.may_answer] if run else []
+    old = [one for one in find_replicas(job, but_run=run) if one.may_response] if run else []
     keeps_events = bool(old) and _takes_events(job)
     end_all(job, clock, but=old, keeps_events=keeps_events)
     if old:
         events = ", and events are still accepted" if keeps_events else ""
-        say(
+        notify(
             f"{len(old)} old replica(s) of {job} keep serving their current weights{events}, but "
             "training has stopped; replace them with trilith serve --replace, or stop them with "
             "trilith stop"
@@ -63,7 +63,9 @@ def end_run(job: str, run: int, say: Callable[[str], None], clock: Clock) -> Non
 
 def _takes_events(job: str) -> bool:
     try:
-        taking: bool = call("the events service", find_actor(events_name(job)), "is_open", _ASK_S)
+        taking: bool = call(
+            "the events service", find_actor(events_name(job)), "is_open", _CALL_TIMEOUT_S
+        )
     except ShardUnavailableError:
         return False
     return taking

@@ -16,12 +16,12 @@ from ray.exceptions import RayError
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import find_coordinator, held_here
-from trilith.cluster.fleet.ray.shard_actor import settle
+from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.ingest.joiner.status import JoinState
 
 logger = logging.getLogger(__name__)
 
@@ -37,13 +37,13 @@ class EventsActor:
 
     def __init__(self, job: Shipped) -> None:
         """Raises the errors of resolving the job."""
-        settle(self)
+        set_up_process(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
         self._error: EventsStartError | None = None
         plan = job.plan(source=False)
         self._needs = plan.cluster.resources.events
-        self._loop = ClosedLoop(plan, SystemClock(), partial(_say, job.name))
+        self._loop = ClosedLoop(plan, SystemClock(), partial(_notify, job.name))
         try:
             self._loop.start()
         except EventsStartError as error:
@@ -62,7 +62,7 @@ class EventsActor:
     def held(self) -> tuple[str, dict[str, float]]:
         return held_here(self._needs)
 
-    def joining(self) -> JoinStanding | None:
+    def joining(self) -> JoinState | None:
         """Return the joiner's status, or None if there is no joiner."""
         return self._loop.joining
 
@@ -76,7 +76,7 @@ class EventsActor:
         self._ended.set()
 
 
-def _say(job: str, message: str) -> None:
+def _notify(job: str, message: str) -> None:
     """Log a warning, and forward it to the commands that follow the job."""
     logger.warning("%s", message)
     with suppress(RayError):  # the head is unreachable

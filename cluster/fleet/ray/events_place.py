@@ -13,7 +13,7 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from trilith.base.rpc.addresses import host_of, is_loopback, joined
+from trilith.base.rpc.addresses import host_of, is_loopback, join_host_port
 from trilith.cluster.errors import ClusterTooSmallError, RunError
 from trilith.cluster.fleet.ray.placement import free_resources, resources_text
 from trilith.cluster.fleet.ray.probe import first_line, node_name
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.job.operator_sections import NeedsSection
+    from trilith.job.operator_sections import ResourcesSection
     from trilith.job.plan import Plan
 
-_ASK_S = 30.0
+_CALL_TIMEOUT_S = 30.0
 _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound
 
 
@@ -98,7 +98,7 @@ def _address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> st
             "job's processes may run on any machine; listen on 0.0.0.0 and set events.tokens"
         )
     if host in _ANY_ADDRESS:
-        return joined(node["NodeManagerAddress"], int(events.listen.rpartition(":")[2]))
+        return join_host_port(node["NodeManagerAddress"], int(events.listen.rpartition(":")[2]))
     return events.listen
 
 
@@ -108,15 +108,15 @@ def _alive() -> list[Mapping[str, Any]]:
 
 def _written(nodes: Sequence[Mapping[str, Any]], folder: str) -> dict[str, float | None]:
     """Return the last write time of the streams on each node, or None for nodes without streams."""
-    ask = ray.remote(num_cpus=0, max_retries=0)(_last_write_s)
-    asked = [
-        ask.options(
+    request = ray.remote(num_cpus=0, max_retries=0)(_last_write_s)
+    requested = [
+        request.options(
             scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
         ).remote(folder)
         for node in nodes
     ]
     try:
-        answers: list[float | None] = ray.get(asked, timeout=_ASK_S)
+        answers: list[float | None] = ray.get(requested, timeout=_CALL_TIMEOUT_S)
     except (RayError, GetTimeoutError) as error:
         raise RunError(
             f"could not check every machine of the cluster for {folder}: {first_line(error)}"
@@ -129,19 +129,19 @@ def _last_write_s(folder: str) -> float | None:
     return max(found, default=None)
 
 
-def _with_room(needs: NeedsSection, here: str, timeout_s: float) -> str:
+def _with_room(needs: ResourcesSection, here: str, timeout_s: float) -> str:
     """Return the ID of a node with these resources free, waiting for an autoscaler if necessary."""
-    ask = ray.remote(max_retries=0)(_where).options(
+    request = ray.remote(max_retries=0)(_where).options(
         num_cpus=needs.num_cpus,
         memory=needs.memory_bytes,
         resources=dict(needs.custom) or None,
         scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=True),
     )
-    answer = ask.remote()
+    respond = request.remote()
     try:
-        found: str = ray.get(answer, timeout=timeout_s)
+        found: str = ray.get(respond, timeout=timeout_s)
     except GetTimeoutError as error:
-        ray.cancel(answer, force=True)
+        ray.cancel(respond, force=True)
         wanted = f"events service: {resources_text(needs.bundle())}"
         raise ClusterTooSmallError(timeout_s, [wanted], free_resources()) from error
     return found

@@ -19,25 +19,25 @@ class Followers:
         self._clock = clock
         self._changed = threading.Condition()
         self._seen_s: dict[str, float] = {}
-        self._told: set[str] = set()
+        self._reported: set[str] = set()
 
-    def note(self, follower: str, *, ended: bool) -> None:
+    def record(self, follower: str, *, ended: bool) -> None:
         """Record a poll. A poll that follows a response with `ended` confirms that response."""
         with self._changed:
-            if follower in self._told:
+            if follower in self._reported:
                 self._seen_s.pop(follower, None)
                 self._changed.notify_all()
                 return
             self._seen_s[follower] = self._clock.monotonic_s()
             if ended:
-                self._told.add(follower)
+                self._reported.add(follower)
 
-    def wait_told(self, *, but: str) -> None:
+    def wait_reported(self, *, but: str) -> None:
         """Wait until every live follower except `but` has seen the job end."""
         with self._changed:
-            self._changed.wait_for(lambda: self.are_told(but=but), _GONE_S)
+            self._changed.wait_for(lambda: self.are_reported(but=but), _GONE_S)
 
-    def are_told(self, *, but: str) -> bool:
+    def are_reported(self, *, but: str) -> bool:
         """Return whether every live follower except `but` has seen the job end."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
 
-_LOOK_S = 2.0
+_POLL_S = 2.0
 _DIAL_S = 2.0
-_SAY_S = 5.0
+_NOTIFY_S = 5.0
 # How long Ray's processes wait for the head. cluster/ray.env raises it.
 _RECONNECT, _RECONNECT_DEFAULT_S = "RAY_gcs_rpc_server_reconnect_timeout_s", 60
 # The command exits after this fraction of that time, before Ray kills it.
@@ -36,43 +36,43 @@ def _end() -> None:
 @contextmanager
 def head_watched(
     address: str,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     clock: Clock,
     *,
     end: Callable[[], None] = _end,
-    look_s: float = _LOOK_S,
-    say_s: float = _SAY_S,
+    poll_s: float = _POLL_S,
+    notify_s: float = _NOTIFY_S,
     lost_s: float | None = None,
 ) -> Iterator[None]:
     """Check in the background that the head's host:port accepts connections.
 
-    `say` reports an outage after `say_s`, and its end. `end` is called after `lost_s`, because Ray calls no
+    `notify` reports an outage after `notify_s`, and its end. `end` is called after `lost_s`, because Ray calls no
     longer return by then. By default, `lost_s` follows Ray's own timeout.
     """
     limit_s = _WAITED_SHARE * _reconnect_timeout_s() if lost_s is None else lost_s
     stop = threading.Event()
 
     def watch() -> None:
-        heard_s, is_told = clock.monotonic_s(), False
-        while not stop.wait(look_s):
+        heard_s, is_reported = clock.monotonic_s(), False
+        while not stop.wait(poll_s):
             now_s = clock.monotonic_s()
             if _listens(address):
                 heard_s = now_s
-                if is_told:
-                    is_told = False
-                    say(f"the head of the cluster at {address} is responding again")
+                if is_reported:
+                    is_reported = False
+                    notify(f"the head of the cluster at {address} is responding again")
                 continue
             if now_s - heard_s >= limit_s:
-                say(
+                notify(
                     f"the head of the cluster at {address} has not responded for {limit_s:g} s, so this "
                     f"command exits. Replicas keep serving for as long as {_RECONNECT} allows on their "
                     "machines. Start the head, and run the same command again"
                 )
                 end()
                 return
-            if now_s - heard_s >= say_s and not is_told:
-                is_told = True
-                say(f"the head of the cluster at {address} does not respond")
+            if now_s - heard_s >= notify_s and not is_reported:
+                is_reported = True
+                notify(f"the head of the cluster at {address} does not respond")
 
     thread = threading.Thread(target=watch, name="head", daemon=True)
     thread.start()
@@ -80,7 +80,7 @@ def head_watched(
         yield
     finally:
         stop.set()
-        thread.join(_DIAL_S + look_s)
+        thread.join(_DIAL_S + poll_s)
 
 
 def _reconnect_timeout_s() -> int:

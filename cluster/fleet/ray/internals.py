@@ -26,12 +26,12 @@ def _part(module: str, name: str, without: str) -> Any:
     try:
         return getattr(import_module(module), name)
     except (ImportError, AttributeError):
-        _tell(f"{module}.{name}", without)
+        _report(f"{module}.{name}", without)
         return None
 
 
 @cache
-def _tell(part: str, without: str) -> None:
+def _report(part: str, without: str) -> None:
     logger.warning("Ray %s has no %s: %s", version("ray"), part, without)
 
 
@@ -102,7 +102,7 @@ def preferring(node_id: str) -> dict[str, str]:
     name = "_soft_target_node_id"
     if name in inspect.signature(placement_group).parameters:
         return {name: node_id}
-    _tell(f"placement_group({name})", "the coordinator may start on any machine")
+    _report(f"placement_group({name})", "the coordinator may start on any machine")
     return {}
 
 
@@ -110,7 +110,7 @@ def actor_id(handle: object) -> object:
     """Return an actor's ID, which survives restarts but differs from that of a later actor with its name."""
     found = getattr(handle, "_actor_id", None)
     if found is None:
-        _tell(
+        _report(
             "ActorHandle._actor_id",
             "a command that missed the end of its run may follow the next run",
         )
@@ -143,7 +143,7 @@ def address_here() -> str | None:
     return found
 
 
-def meant_by(host: str) -> str:
+def resolved_host(host: str) -> str:
     """Return the address that Ray actually connects to for a host."""
     without = "connecting may hang if the cluster listens only on loopback"
     resolve = _part("ray._private.services", "resolve_ip_for_localhost", without)
@@ -151,7 +151,7 @@ def meant_by(host: str) -> str:
 
 
 @contextmanager
-def hushed() -> Iterator[None]:
+def quiet_ray() -> Iterator[None]:
     """Suppress Ray's long message about each dead process, for which it has no setting.
 
     The coordinator reports such failures itself.

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
 
-_ASK_S = 10.0
+_CALL_TIMEOUT_S = 10.0
 
 
 @contextmanager
@@ -39,7 +39,7 @@ def running(
     address: str,
     *,
     wanted: ResumeSpec,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     step: Callable[[str], None],
     show_logs: bool = False,
     replace: bool = False,
@@ -59,11 +59,11 @@ def running(
     step(f"connecting to {address}")
     with (
         connected(address, show_logs=show_logs) as head,  # 1
-        head_watched(head, say, clock),
+        head_watched(head, notify, clock),
     ):
         from trilith.cluster.fleet.ray.actors import names_of
 
-        launch = _Launch(job, wanted, say, step, clock)
+        launch = _Launch(job, wanted, notify, step, clock)
         if replace and names_of(job.name):
             run = launch.replace()  # 2
         else:
@@ -88,17 +88,19 @@ def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]
         from trilith.cluster.fleet.ray.actors import find_coordinator, names_of
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.cluster_run import ClusterRun
-        from trilith.cluster.fleet.ray.placement import rooms_held
+        from trilith.cluster.fleet.ray.placement import groups_held
 
         handle = find_coordinator(name)
-        if handle is None and not names_of(name) and not rooms_held(name):
+        if handle is None and not names_of(name) and not groups_held(name):
             raise JobNotRunningError(name)
 
         def finish() -> JobResult | None:
             if handle is None:
                 return None
-            job: Any = call("the coordinator", handle, "job", _ASK_S)
-            run = ClusterRun(job, handle, 0, attached=True, say=_nobody, step=_nobody, clock=clock)
+            job: Any = call("the coordinator", handle, "job", _CALL_TIMEOUT_S)
+            run = ClusterRun(
+                job, handle, 0, attached=True, notify=_nobody, step=_nobody, clock=clock
+            )
             return run.finish()
 
         try:
@@ -113,7 +115,7 @@ class _Launch:
 
     job: Shipped
     wanted: ResumeSpec
-    say: Callable[[str], None]
+    notify: Callable[[str], None]
     step: Callable[[str], None]
     clock: Clock
 
@@ -133,7 +135,7 @@ class _Launch:
         def ask(method: str, otherwise: object = None) -> Any:
             """Call the coordinator, or return `otherwise` if its release lacks the method."""
             return (
-                call("the coordinator", handle, method, _ASK_S)
+                call("the coordinator", handle, method, _CALL_TIMEOUT_S)
                 if hasattr(handle, method)
                 else otherwise
             )
@@ -150,7 +152,9 @@ class _Launch:
             difference = "--from and --reset apply only when a job starts"
         if difference is not None:
             raise JobRunningError(name, difference)
-        self.say(f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job")
+        self.notify(
+            f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job"
+        )
         return self._following(handle, run, attached=True)
 
     def start(self) -> ClusterRun:
@@ -161,7 +165,7 @@ class _Launch:
         3. Start the job's processes.
         """
         plan = self.job.plan(source=False)
-        _clear(plan.name, self.say, self.clock)  # 1
+        _clear(plan.name, self.notify, self.clock)  # 1
         return self._begin(plan, *self._look_around(plan), run=0)  # 2, 3
 
     def replace(self) -> ClusterRun:
@@ -174,20 +178,20 @@ class _Launch:
         If this process is killed at any step, the old replicas keep serving, and the command can be repeated.
         """
         from trilith.cluster.fleet.ray.ending import end_all
-        from trilith.cluster.fleet.ray.replacing import alone, check, hand_over
+        from trilith.cluster.fleet.ray.replacing import check, hand_over, replacement_lock
 
         plan = self.job.plan(source=False)
         with ExitStack() as stack:
             try:
-                stack.enter_context(alone(plan.name))
+                stack.enter_context(replacement_lock(plan.name))
                 nodes, events = self._look_around(plan)  # 1
                 self.step("checking the job against its source, its store and the cluster")
-                check(self.job, plan, self.wanted, events, self.say)
+                check(self.job, plan, self.wanted, events, self.notify)
             except BaseException:
-                self.say(f"no process of {plan.name} was stopped")
+                self.notify(f"no process of {plan.name} was stopped")
                 raise
             self.step("stopping the old run, except for its replicas")
-            old = hand_over(plan.name, self.say)  # 2
+            old = hand_over(plan.name, self.notify)  # 2
             end_all(plan.name, self.clock, but=old)
             run = max((one.run + 1 for one in old), default=0)
             return self._begin(plan, nodes, events, run=run)  # 3
@@ -219,24 +223,24 @@ class _Launch:
         from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
         from trilith.cluster.fleet.ray.ending import end_run
         from trilith.cluster.fleet.ray.placement import (
-            coordinator_room,
-            replica_rooms,
+            coordinator_placement,
+            job_placements,
+            replica_groups,
             reserve,
-            rooms_of,
         )
 
         name, cluster, clock = plan.name, plan.cluster, self.clock
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
-            room.needs.num_cpus * room.processes for room in rooms_of(name, cluster)
+            room.needs.num_cpus * room.processes for room in job_placements(name, cluster)
         )
         try:
             if events is not None:
                 self._start_events(plan, events)  # 1
                 num_cpus += cluster.resources.events.num_cpus
             self.step(f"reserving resources on {nodes} machine(s)")
-            others = rooms_of(name, cluster, replica_rooms(name))
-            for rooms in ([coordinator_room(name, cluster)], others):  # 2
-                reserve(rooms, cluster.start_timeout_s, self.say, clock, num_cpus=num_cpus)
+            others = job_placements(name, cluster, replica_groups(name))
+            for rooms in ([coordinator_placement(name, cluster)], others):  # 2
+                reserve(rooms, cluster.start_timeout_s, self.notify, clock, num_cpus=num_cpus)
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
             given = (self.job, DataAccess.draw(clock, encrypt=encrypt), self.wanted, events, run)
@@ -245,7 +249,7 @@ class _Launch:
             )  # 3
         except BaseException:
             self.step("stopping the job's processes")
-            end_run(name, run, self.say, clock)
+            end_run(name, run, self.notify, clock)
             raise
         return self._following(handle, run, attached=False)
 
@@ -270,13 +274,13 @@ class _Launch:
             coordinator,
             run,
             attached=attached,
-            say=self.say,
+            notify=self.notify,
             step=self.step,
             clock=self.clock,
         )
 
 
-def _clear(job: str, say: Callable[[str], None], clock: Clock) -> None:
+def _clear(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     """Remove everything left of a job, stopping serving replicas gracefully. Raises RunError if any remains."""
     from trilith.cluster.fleet.ray.actors import end
     from trilith.cluster.fleet.ray.ending import end_all
@@ -284,12 +288,12 @@ def _clear(job: str, say: Callable[[str], None], clock: Clock) -> None:
     from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
 
     end(coordinator_name(job))  # it would recreate the replicas
-    if answering := [one for one in find_replicas(job) if one.may_answer]:
-        say(
-            f"stopping {len(answering)} old replica(s); with --replace they would keep serving until "
+    if serving := [one for one in find_replicas(job) if one.may_response]:
+        notify(
+            f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "
             "the new ones are ready"
         )
-        retire(answering)
+        retire(serving)
     end_all(job, clock)
 
 

@@ -19,8 +19,8 @@ def events_name(job: str) -> str:
     return f"{job}.events"
 
 
-def seat_name(shard: int, seat: int) -> str:
-    return f"shard-{shard}.{seat}"
+def instance_name(shard: int, instance: int) -> str:
+    return f"shard-{shard}.{instance}"
 
 
 def shard_group_name(job: str, shard: int) -> str:

@@ -12,9 +12,9 @@ from ray.exceptions import RayError
 
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
-from trilith.cluster.fleet.ray.calls import said
+from trilith.cluster.fleet.ray.calls import error_line
 from trilith.cluster.fleet.ray.names import replica_named
-from trilith.cluster.fleet.ray.placement import release, replica_rooms
+from trilith.cluster.fleet.ray.placement import release, replica_groups
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.job import Job
+    from trilith.cluster.coordinator.context import CoordinatorContext
 
 logger = logging.getLogger(__name__)
 
 # Even a busy replica responds within this time, because it has spare threads.
-_ASK_S = 10.0
-_LOOK_S = 0.25
+_CALL_TIMEOUT_S = 10.0
+_POLL_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +40,14 @@ class FoundReplica:
     number: int
     run: int
     handle: ActorHandle
-    standing: Mapping[str, Any] | None
+    state: Mapping[str, Any] | None
 
     @property
-    def may_answer(self) -> bool:
+    def may_response(self) -> bool:
         """Whether clients may depend on this replica."""
-        if self.standing is None:
-            return hasattr(self.handle, "standing")
-        return bool(self.standing["is_answering"])
+        if self.state is None:
+            return hasattr(self.handle, "state")
+        return bool(self.state["is_answering"])
 
 
 def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]:
@@ -58,22 +58,22 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
         if (found := replica_named(job, name)) is not None and found[1] != but_run
         if (handle := find_actor(name)) is not None
     ]
-    asked = {
-        name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "standing")
+    requested = {
+        name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "state")
     }
-    answers = _answers(asked, _ASK_S)
+    answers = _answers(requested, _CALL_TIMEOUT_S)
     return [FoundReplica(*actor, answers.get(actor[0])) for actor in actors]
 
 
 def leave_behind(replicas: Sequence[FoundReplica]) -> None:
     """Tell replicas to stop sending heartbeats and keep their current weights."""
-    _answers({one.name: one.handle.stay_behind.remote() for one in replicas}, _ASK_S)
+    _answers({one.name: one.handle.stay_behind.remote() for one in replicas}, _CALL_TIMEOUT_S)
 
 
 def retire(replicas: Sequence[FoundReplica]) -> None:
     """Kill replicas, after the responsive ones have given notice and finished their requests in parallel."""
-    limits_s = [one.standing["stop_s"] for one in replicas if one.standing is not None]
-    stopping = {one.name: one.handle.stop.remote() for one in replicas if one.standing is not None}
+    limits_s = [one.state["stop_s"] for one in replicas if one.state is not None]
+    stopping = {one.name: one.handle.stop.remote() for one in replicas if one.state is not None}
     _answers(stopping, max(limits_s, default=0.0))
     for one in replicas:
         end(one.name)
@@ -82,15 +82,15 @@ def retire(replicas: Sequence[FoundReplica]) -> None:
 class TakeOver:
     """The coordinator's task that stops the replicas of earlier runs once all replicas of `run` serve."""
 
-    def __init__(self, job: str, run: int, clock: Clock, say: Callable[[str], None]) -> None:
+    def __init__(self, job: str, run: int, clock: Clock, notify: Callable[[str], None]) -> None:
         self._name = job
         self._run = run
         self._clock = clock
-        self._say = say
+        self._notify = notify
         self._closed = threading.Event()
         self._retiring = threading.Lock()
 
-    def start(self, job: Job) -> None:
+    def start(self, job: CoordinatorContext) -> None:
         """Start the takeover in the background."""
         if self._run:
             threading.Thread(
@@ -102,46 +102,50 @@ class TakeOver:
         with self._retiring:
             self._closed.set()
 
-    def _take_over(self, job: Job) -> None:
+    def _take_over(self, job: CoordinatorContext) -> None:
         if not find_replicas(self._name, but_run=self._run):
             return  # an earlier coordinator has already done it
-        self._wait_answering(job)
+        self._wait_serving(job)
         with self._retiring:
             if self._closed.is_set():
                 return
             old = find_replicas(self._name, but_run=self._run)
             retire(old)
-            rooms = replica_rooms(self._name).items()
+            rooms = replica_groups(self._name).items()
             release(self._name, [name for name, of in rooms if of.start >= job.fleet.replicas])
-        self._say(f"the new replicas have taken over, and {len(old)} old replica(s) have stopped")
+        self._notify(
+            f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
+        )
 
-    def _wait_answering(self, job: Job) -> None:
+    def _wait_serving(self, job: CoordinatorContext) -> None:
         """Wait until all new replicas serve or close() is called. Log each late or failing replica once."""
         late_s = self._clock.monotonic_s() + job.plan.cluster.start_timeout_s
-        told: set[int] = set()
-        while not self._closed.wait(_LOOK_S):
+        reported: set[int] = set()
+        while not self._closed.wait(_POLL_S):
             heard = {one.replica: one.status for one in replica_heartbeats(job)}
-            answering = {number for number, one in heard.items() if one.ready and one.address}
-            missing = set(range(job.fleet.replicas)) - answering
+            serving = {number for number, one in heard.items() if one.ready and one.address}
+            missing = set(range(job.fleet.replicas)) - serving
             if not missing:
                 return
-            for number in sorted(missing - told):
+            for number in sorted(missing - reported):
                 status = heard.get(number)
                 fault = None if status is None else status.last_error
                 if (status and status.ready and fault) or self._clock.monotonic_s() >= late_s:
-                    told.add(number)
+                    reported.add(number)
                     why = f" ({fault})" if fault else ""
-                    self._say(f"replica-{number} is not ready{why}; the old replicas keep serving")
+                    self._notify(
+                        f"replica-{number} is not ready{why}; the old replicas keep serving"
+                    )
 
 
-def _answers(asked: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
+def _answers(requested: Mapping[str, ObjectRef], deadline_s: float) -> dict[str, Any]:
     """Return the results that arrive in time, by actor name, and log the other calls."""
-    if asked:
-        ray.wait([*asked.values()], num_returns=len(asked), timeout=deadline_s)
+    if requested:
+        ray.wait([*requested.values()], num_returns=len(requested), timeout=deadline_s)
     answers = {}
-    for name, call in asked.items():
+    for name, call in requested.items():
         try:
-            answers[name] = ray.get(call, timeout=_LOOK_S)
+            answers[name] = ray.get(call, timeout=_POLL_S)
         except RayError as error:
-            logger.warning("%s does not respond: %s", name, said(error))
+            logger.warning("%s does not respond: %s", name, error_line(error))
     return answers

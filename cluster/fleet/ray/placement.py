@@ -34,20 +34,20 @@ if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
 
     from trilith.base.clock import Clock
-    from trilith.job.operator_sections import Apart, ClusterSection, NeedsSection
+    from trilith.job.operator_sections import Apart, ClusterSection, ResourcesSection
 
 _STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD"}
 # Ray rejects an empty bundle.
 _NEXT_TO_NOTHING = {"CPU": 0.001}
-_SAY_AFTER_S = 2.0
+_NOTIFY_AFTER_S = 2.0
 _ROUND_S = 0.5
 _GONE_S = 10.0
 _RELEASE_S = 2.0
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class PlacementRequest:
     """A placement group to request, with one bundle per process. `what` names the processes in messages.
 
     `preferred_node` is the ID of the machine that gets all bundles if it has the capacity.
@@ -55,7 +55,7 @@ class Room:
 
     name: str
     what: str
-    needs: NeedsSection
+    needs: ResourcesSection
     processes: int
     apart: Apart
     preferred_node: str | None = None
@@ -70,16 +70,16 @@ class Room:
         return f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{each}{apart}"
 
 
-def coordinator_room(job: str, plan: ClusterSection) -> Room:
+def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
     """Return the coordinator's group. It prefers this machine, where the user can reach loopback ports."""
     here = ray.get_runtime_context().get_node_id()
     needs = plan.resources.coordinator
-    return Room(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
+    return PlacementRequest(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
 
 
-def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
+def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequest:
     """Return the group for all instances of one shard."""
-    return Room(
+    return PlacementRequest(
         shard_group_name(job, shard),
         f"shard {shard}" + (" and its standby" if plan.standbys else ""),
         plan.resources.shard,
@@ -88,25 +88,29 @@ def shard_room(job: str, plan: ClusterSection, shard: int) -> Room:
     )
 
 
-def rooms_of(job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None) -> list[Room]:
+def job_placements(
+    job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None
+) -> list[PlacementRequest]:
     """Return the groups that a job starts with, except the coordinator's. `plan.replicas` must be set.
 
-    `kept` is the result of replica_rooms(). Those replicas need no new group.
+    `kept` is the result of replica_groups(). Those replicas need no new group.
     """
-    rooms = [shard_room(job, plan, shard) for shard in range(plan.shards)]
+    rooms = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
     rooms.append(
-        Room(
+        PlacementRequest(
             member_name(job, "workers"), "workers", plan.resources.worker, plan.workers, "preferred"
         )
     )
     first = max((numbers.stop for numbers in (kept or {}).values()), default=0)
     if (more := (plan.replicas or 0) - first) > 0:
         name, what = replica_group_name(job, first), "more replicas" if first else "replicas"
-        rooms.append(Room(name, what, plan.resources.replica, more, plan.replicas_apart))
+        rooms.append(
+            PlacementRequest(name, what, plan.resources.replica, more, plan.replicas_apart)
+        )
     return rooms
 
 
-def replica_rooms(job: str) -> dict[str, range]:
+def replica_groups(job: str) -> dict[str, range]:
     """Return the job's existing replica groups by name, each with the replica numbers that it holds."""
     return {
         group["name"]: range(first, first + len(group["bundles"]))
@@ -116,7 +120,7 @@ def replica_rooms(job: str) -> dict[str, range]:
     }
 
 
-def is_as_wanted(room: Room) -> bool:
+def is_as_wanted(room: PlacementRequest) -> bool:
     """Return False if an existing group of this name has other resources per bundle or another strategy."""
     return all(
         (group["bundles"][0], group["strategy"]) == (room.bundles[0], _STRATEGY[room.apart])
@@ -125,19 +129,19 @@ def is_as_wanted(room: Room) -> bool:
     )
 
 
-def has_room(name: str) -> bool:
+def has_group(name: str) -> bool:
     """Return whether a placement group of this name exists, even if it is still pending."""
     return name in _names()
 
 
 def reserve(
-    rooms: Sequence[Room],
+    rooms: Sequence[PlacementRequest],
     timeout_s: float,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     clock: Clock | None = None,
     *,
     num_cpus: float | None = None,
-    on_wait: Callable[[Sequence[Room]], None] | None = None,
+    on_wait: Callable[[Sequence[PlacementRequest]], None] | None = None,
 ) -> None:
     """Create the missing groups and wait for them, all or nothing. Raises ClusterTooSmallError.
 
@@ -146,7 +150,7 @@ def reserve(
     """
     clock = clock or SystemClock()
     there = _names()
-    groups: list[tuple[Room, PlacementGroup]] = []
+    groups: list[tuple[PlacementRequest, PlacementGroup]] = []
     try:
         for room in rooms:
             if room.name not in there:
@@ -155,14 +159,14 @@ def reserve(
                     room.bundles, name=room.name, lifetime="detached", **_strategy_of(room)
                 )
                 groups.append((room, group))
-        _wait(groups, timeout_s, say, clock, num_cpus, on_wait)
+        _wait(groups, timeout_s, notify, clock, num_cpus, on_wait)
     except BaseException:
         for _, group in groups:
             remove_placement_group(group)
         raise
 
 
-def _wait_for_preferred(room: Room, clock: Clock) -> None:
+def _wait_for_preferred(room: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine: the head learns late of what an earlier run has just released."""
     if room.preferred_node is None:
         return
@@ -171,34 +175,34 @@ def _wait_for_preferred(room: Room, clock: Clock) -> None:
         free = free_by_node().get(room.preferred_node, {})
         if all(free.get(name, 0.0) >= amount for name, amount in room.bundles[0].items()):
             return
-        pause.wait(_LOOK_S)
+        pause.wait(_POLL_S)
 
 
-def _strategy_of(room: Room) -> dict[str, Any]:
+def _strategy_of(room: PlacementRequest) -> dict[str, Any]:
     if room.preferred_node is None:
         return {"strategy": _STRATEGY[room.apart]}
     return {"strategy": "STRICT_PACK", **preferring(room.preferred_node)}
 
 
 def _wait(
-    groups: Sequence[tuple[Room, PlacementGroup]],
+    groups: Sequence[tuple[PlacementRequest, PlacementGroup]],
     timeout_s: float,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     clock: Clock,
     num_cpus: float | None,
-    on_wait: Callable[[Sequence[Room]], None] | None,
+    on_wait: Callable[[Sequence[PlacementRequest]], None] | None,
 ) -> None:
     began_s = clock.monotonic_s()
-    waiting, told = list(groups), False
+    waiting, reported = list(groups), False
     while waiting:
         waited_s = clock.monotonic_s() - began_s
         if waited_s >= timeout_s:
             wanted = [str(room) for room, _ in waiting]
             raise ClusterTooSmallError(timeout_s, wanted, free_resources(), num_cpus)
-        if waited_s >= _SAY_AFTER_S and not told:
-            told = True
+        if waited_s >= _NOTIFY_AFTER_S and not reported:
+            reported = True
             names = ", ".join(room.what for room, _ in waiting)
-            say(f"waiting up to {timeout_s:g} s for resources for {names}")
+            notify(f"waiting up to {timeout_s:g} s for resources for {names}")
         if on_wait is not None:
             on_wait([room for room, _ in waiting])
         # Wait for the groups in order.
@@ -206,14 +210,14 @@ def _wait(
             waiting.pop(0)
 
 
-def find_room(name: str) -> PlacementGroup:
+def find_group(name: str) -> PlacementGroup:
     group: PlacementGroup = get_placement_group(name)
     return group
 
 
 def node_of(room: str) -> str:
     """Return the ID of the node with a granted group's first bundle. Raises ValueError if there is no group."""
-    node_id: str = placement_group_table(find_room(room))["bundles_to_node_id"][0]
+    node_id: str = placement_group_table(find_group(room))["bundles_to_node_id"][0]
     return node_id
 
 
@@ -231,11 +235,11 @@ def wait_released(names: Sequence[str], clock: Clock) -> bool:
     while _names().intersection(names):
         if clock.monotonic_s() >= until_s:
             return False
-        pause.wait(_LOOK_S)  # Ray has no event for this
+        pause.wait(_POLL_S)  # Ray has no event for this
     return True
 
 
-def rooms_held(job: str) -> list[str]:
+def groups_held(job: str) -> list[str]:
     return sorted(name for name in _names() if belongs_to(job, name))
 
 

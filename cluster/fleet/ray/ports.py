@@ -25,7 +25,7 @@ R = TypeVar("R")
 # A process that does not respond to hello() within this time counts as unavailable.
 _HELLO_S = 3.0
 # The deadline of quick queries and commands.
-_LOOK_S = 15.0
+_POLL_S = 15.0
 # Sealing gathers an epoch's rows, and leading waits for calls in flight.
 _TURN_S = 60.0
 # Writing the sealed blocks depends on the store's speed.
@@ -60,7 +60,7 @@ class ActorPort:
         return self._call(ShardPort.lead, _TURN_S, term, generation, epoch=epoch, follows=follows)
 
     def step_down(self, term: int) -> ShardServerStatus:
-        return self._call(ShardPort.step_down, _LOOK_S, term)
+        return self._call(ShardPort.step_down, _POLL_S, term)
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
         self._call(ShardPort.cut, _TURN_S, term, epoch, sealed_us)
@@ -79,10 +79,10 @@ class ActorPort:
         )
 
     def tables(self) -> list[TableStatus]:
-        return self._call(ShardPort.tables, _LOOK_S)
+        return self._call(ShardPort.tables, _POLL_S)
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        return self._call(ShardPort.inspect_fid, _LOOK_S, fid, table)
+        return self._call(ShardPort.inspect_fid, _POLL_S, fid, table)
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
@@ -102,5 +102,5 @@ class ActorPort:
         *args: P.args,
         **named: P.kwargs,
     ) -> R:
-        answer: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
-        return answer
+        respond: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
+        return respond

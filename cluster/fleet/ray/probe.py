@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.fingerprint import code_fingerprint, describe
 from trilith.cluster.errors import NodeFault, UnfitNodesError
-from trilith.cluster.fleet.ray import inquiry
+from trilith.cluster.fleet.ray import node_check
 from trilith.ps.store.identity import ensure_identity, read_identity
 from trilith.ps.store.opening import open_location
 
@@ -31,36 +31,38 @@ def check_nodes(store: str, clock: Clock) -> int:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     created_us = _identity(store, clock)
-    cloudpickle.register_pickle_by_value(inquiry)
+    cloudpickle.register_pickle_by_value(node_check)
     try:
-        task = ray.remote(num_cpus=0, max_retries=0)(inquiry.inquire)
-        asked = {
+        task = ray.remote(num_cpus=0, max_retries=0)(node_check.inquire)
+        requested = {
             task.options(
                 scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
             ).remote(store): node
             for node in ray.nodes()
             if node["Alive"]
         }
-        ready, late = ray.wait([*asked], num_returns=len(asked), timeout=_PROBE_S)
+        ready, late = ray.wait([*requested], num_returns=len(requested), timeout=_PROBE_S)
     finally:
-        cloudpickle.unregister_pickle_by_value(inquiry)
+        cloudpickle.unregister_pickle_by_value(node_check)
     faults = [
-        NodeFault(node_name(asked[ref]), f"no response in {_PROBE_S:g} s; check that it is alive")
+        NodeFault(
+            node_name(requested[ref]), f"no response in {_PROBE_S:g} s; check that it is alive"
+        )
         for ref in late
     ]
     for ref in late:
         ray.cancel(ref, force=True)
     for ref in ready:
-        name = node_name(asked[ref])
+        name = node_name(requested[ref])
         try:
-            answer = ray.get(ref, timeout=_PROBE_S)
+            respond = ray.get(ref, timeout=_PROBE_S)
         except (RayError, GetTimeoutError) as error:
             faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue
-        faults += [NodeFault(name, fault) for fault in _faults(answer, store, created_us)]
+        faults += [NodeFault(name, fault) for fault in _faults(respond, store, created_us)]
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
-    return len(asked)
+    return len(requested)
 
 
 def node_name(node: Mapping[str, Any]) -> str:
@@ -82,29 +84,29 @@ def _identity(store: str, clock: Clock) -> int | None:
     return None if identity is None else identity.created_us
 
 
-def _faults(answer: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
+def _faults(respond: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
     python = platform.python_version()
-    if answer["python"].split(".")[:2] != python.split(".")[:2]:
+    if respond["python"].split(".")[:2] != python.split(".")[:2]:
         return [
             (
-                f"runs Python {answer['python']}, but this machine runs {python}; install the same version "
+                f"runs Python {respond['python']}, but this machine runs {python}; install the same version "
                 "there"
             )
         ]
-    if answer["trilith_fault"] is not None:
-        return [f"trilith cannot be loaded ({answer['trilith_fault']}); install the wheel there"]
-    if answer["fingerprint"] != code_fingerprint():
-        other, own = describe(answer["fingerprint"]), describe(code_fingerprint())
+    if respond["trilith_fault"] is not None:
+        return [f"trilith cannot be loaded ({respond['trilith_fault']}); install the wheel there"]
+    if respond["fingerprint"] != code_fingerprint():
+        other, own = describe(respond["fingerprint"]), describe(code_fingerprint())
         return [
             (
                 f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
                 "every machine"
             )
         ]
-    if answer["store_fault"] is not None:
-        return [f"cannot read the store {store} ({answer['store_fault']})"]
-    if answer["store"] != created_us:
-        found = "nothing" if answer["store"] is None else "another store"
+    if respond["store_fault"] is not None:
+        return [f"cannot read the store {store} ({respond['store_fault']})"]
+    if respond["store"] != created_us:
+        found = "nothing" if respond["store"] is None else "another store"
         advice = "use a shared folder, or a URL that every machine can reach"
         return [f"finds {found} at {store}, where this machine has the job's store; {advice}"]
     return []

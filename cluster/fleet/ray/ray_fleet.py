@@ -8,30 +8,30 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import JobBusyError, PsError
-from trilith.cluster.coordinator.under_way import NOBODY
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
 from trilith.cluster.fleet.ray.calls import call
+from trilith.cluster.fleet.ray.capacity import awaited_for, capacity_text, free_text, wanted_text
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
 from trilith.cluster.fleet.ray.names import (
+    instance_name,
     member_name,
     replica_group_name,
     replica_name,
-    seat_name,
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.placement import (
+    groups_held,
     release,
-    replica_rooms,
+    replica_groups,
     reserve,
-    rooms_held,
-    shard_room,
+    shard_placement,
 )
 from trilith.cluster.fleet.ray.ports import ActorPort
-from trilith.cluster.fleet.ray.room import awaited_for, free_text, room_text, wanted_text
 from trilith.cluster.fleet.ray.store_tasks import RayTasks
-from trilith.cluster.fleet.ray.watch import Member, Watch
-from trilith.job.operator_sections import NeedsSection
+from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
+from trilith.job.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.under_way import Waiting
+    from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.ray.events_place import EventsPlace
-    from trilith.cluster.fleet.ray.placement import Room
-    from trilith.ingest.joiner.standing import JoinStanding
+    from trilith.cluster.fleet.ray.placement import PlacementRequest
+    from trilith.ingest.joiner.status import JoinState
     from trilith.job.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
@@ -58,7 +58,7 @@ class ActorFactory(Protocol):
     Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
     """
 
-    def shard(self, seat: str) -> tuple[type, tuple[Any, ...]]: ...
+    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]: ...
 
     def worker(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
 
@@ -84,10 +84,10 @@ class ActorFactory(Protocol):
         ...
 
 
-class ActorSeat:
-    """A cluster.coordinator.fleet.ShardSeat that is backed by a Ray actor."""
+class ActorInstance:
+    """A cluster.coordinator.fleet.ShardInstance that is backed by a Ray actor."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: WatchedActor) -> None:
         self.member = member
         self._port = ActorPort(member.name, lambda: member.handle)
 
@@ -107,7 +107,7 @@ class ActorSeat:
 class RayFleet:
     """A cluster.coordinator.fleet.Fleet on Ray. The plan's placement groups must already be reserved.
 
-    `plan.replicas` must be set. After a resharding, the existing groups determine the shard count. `say`
+    `plan.replicas` must be set. After a resharding, the existing groups determine the shard count. `notify`
     reports processes that die or return.
     """
 
@@ -117,16 +117,16 @@ class RayFleet:
         plan: ClusterSection,
         crew: ActorFactory,
         clock: Clock,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> None:
         self._job = job
         self._plan = plan
-        self._crew = crew
+        self._factory = crew
         self._clock = clock
-        self._say = say
-        self._watch = Watch(clock, say)
+        self._notify = notify
+        self._watch = ActorWatcher(clock, notify)
         self._changing = threading.Lock()
-        self._seats: list[tuple[ActorSeat, ...]] = []
+        self._instances: list[tuple[ActorInstance, ...]] = []
         self._workers = [
             self._member(
                 f"worker-{number}",
@@ -138,7 +138,7 @@ class RayFleet:
             )
             for number in range(plan.workers)
         ]
-        rooms = replica_rooms(job)
+        rooms = replica_groups(job)
         self._replicas = [self._replica(number, rooms) for number in range(plan.replicas or 0)]
         self._events = self._events_member()
 
@@ -148,13 +148,13 @@ class RayFleet:
             self._watch.add(self._events)
             self._watch.start()
 
-    def joining(self) -> JoinStanding | None:
+    def joining(self) -> JoinState | None:
         """Return the joiner's status, or None if there is no joiner or it does not respond."""
         for member in self._events:
             if self._watch.fault_of(member) is not None:
                 continue  # the call would only time out
             with suppress(PsError):
-                found: JoinStanding | None = call(member.name, member.handle, "joining", _JOINED_S)
+                found: JoinState | None = call(member.name, member.handle, "joining", _JOINED_S)
                 return found
         return None
 
@@ -185,11 +185,11 @@ class RayFleet:
         return self._watch.wait_down([*self._workers, *replicas], timeout_s)
 
     @property
-    def members(self) -> list[Member]:
-        seats = [seat.member for seats in self._seats for seat in seats]
-        return [*self._events, *seats, *self._workers, *self._replicas]
+    def members(self) -> list[WatchedActor]:
+        instances = [instance.member for instances in self._instances for instance in instances]
+        return [*self._events, *instances, *self._workers, *self._replicas]
 
-    def wait_up(self, timeout_s: float) -> list[Member]:
+    def wait_up(self, timeout_s: float) -> list[WatchedActor]:
         """Wait until all actors are up, and return those that are not."""
         return self._watch.wait_up(self.members, timeout_s)
 
@@ -202,51 +202,51 @@ class RayFleet:
         """The latest hello() response of each live replica."""
         return [one.greeting for one in self._replicas if one.process is not None]
 
-    def seats(self, shard: int) -> Sequence[ActorSeat]:
-        seats = self._seats
-        return seats[shard] if shard < len(seats) else ()
+    def instances(self, shard: int) -> Sequence[ActorInstance]:
+        instances = self._instances
+        return instances[shard] if shard < len(instances) else ()
 
-    def room_for(self, shards: int) -> str | None:
+    def capacity_for(self, shards: int) -> str | None:
         rooms = self._rooms_to(shards)
-        return room_text(self._job, rooms, self._held_beside()) if rooms else None
+        return capacity_text(self._job, rooms, self._held_beside()) if rooms else None
 
-    def resize(self, shards: int, deadline_s: float, asked: Waiting = NOBODY) -> None:
+    def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         until_s = self._clock.monotonic_s() + deadline_s
         with self._changing:
-            more, rooms = range(len(self._seats), shards), self._rooms_to(shards)
+            more, rooms = range(len(self._instances), shards), self._rooms_to(shards)
             awaited = awaited_for(self._job, rooms, self._held_beside()) if rooms else None
 
-            def on_wait(missing: Sequence[Room]) -> None:
+            def on_wait(missing: Sequence[PlacementRequest]) -> None:
                 now = f"{free_text()}; {awaited}" if awaited else free_text()
-                asked.waits_for(f"resources for {wanted_text(missing)}", now)
+                requested.waits_for(f"resources for {wanted_text(missing)}", now)
 
             try:
                 reserve(rooms, deadline_s, _nobody, self._clock, on_wait=on_wait)
             except ClusterTooSmallError as error:
                 raise JobBusyError(f"resharding to {shards} shards: {error}") from error
             self._add_shards(shards)
-        members = [seat.member for shard in more for seat in self._seats[shard]]
+        members = [instance.member for shard in more for instance in self._instances[shard]]
         try:
             while missing := self._watch.wait_up(members, _ROUND_S):
                 if self._clock.monotonic_s() >= until_s or self._watch.is_closed:
                     raise JobBusyError(  # the same error as other failed waits
-                        f"resharding to {shards} shards: {_told(missing)} within {deadline_s:g} s; "
+                        f"resharding to {shards} shards: {_reported(missing)} within {deadline_s:g} s; "
                         "nothing was changed. Check the cluster and try again"
                     )
-                asked.waits_for(f"{', '.join(one.name for one in missing)} to start")
+                requested.waits_for(f"{', '.join(one.name for one in missing)} to start")
         except PsError:
             self.retire(more.start)
             raise
 
     def retire(self, shards: int) -> None:
         with self._changing:
-            gone = range(shards, len(self._seats))
-            members = [seat.member for shard in gone for seat in self._seats[shard]]
+            gone = range(shards, len(self._instances))
+            members = [instance.member for shard in gone for instance in self._instances[shard]]
             self._watch.remove(members)
             for member in members:
                 member.process = None
                 end(member.actor)
-            del self._seats[shards:]
+            del self._instances[shards:]
             release(self._job, [shard_group_name(self._job, shard) for shard in gone])
 
     def worker_process(self, worker: int) -> str | None:
@@ -266,7 +266,7 @@ class RayFleet:
 
     @property
     def run_store_tasks(self) -> RayTasks:
-        return RayTasks(self._job, self._crew.store, self._clock, lambda: self._watch.is_closed)
+        return RayTasks(self._job, self._factory.store, self._clock, lambda: self._watch.is_closed)
 
     def absent(self) -> Mapping[str, str]:
         """Return why each failed actor is down. An actor's first start does not count."""
@@ -279,92 +279,95 @@ class RayFleet:
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
 
-    def _rooms_to(self, shards: int) -> list[Room]:
-        there = set(rooms_held(self._job))
+    def _rooms_to(self, shards: int) -> list[PlacementRequest]:
+        there = set(groups_held(self._job))
         rooms = [
-            shard_room(self._job, self._plan, shard) for shard in range(len(self._seats), shards)
+            shard_placement(self._job, self._plan, shard)
+            for shard in range(len(self._instances), shards)
         ]
         return [room for room in rooms if room.name not in there]
 
-    def _held_beside(self) -> list[tuple[str, NeedsSection]]:
+    def _held_beside(self) -> list[tuple[str, ResourcesSection]]:
         """Return the node and resources of the events service, which is outside the job's placement groups."""
         held = []
-        if self._crew.events is not None:
+        if self._factory.events is not None:
             with suppress(MachineGoneError):
-                held.append((self._crew.events.node_id(), self._plan.resources.events))
+                held.append((self._factory.events.node_id(), self._plan.resources.events))
         return held
 
-    def _events_member(self) -> list[Member]:
-        place = self._crew.events
+    def _events_member(self) -> list[WatchedActor]:
+        place = self._factory.events
         if place is None:
             return []
-        told = False
+        reported = False
 
         def make() -> ActorHandle:
-            nonlocal told
+            nonlocal reported
             try:
-                handle = self._crew.make_events(place)
+                handle = self._factory.make_events(place)
             except MachineGoneError as error:
-                if not told:
-                    self._say(str(error))
-                told = True
+                if not reported:
+                    self._notify(str(error))
+                reported = True
                 raise
-            told = False
+            reported = False
             return handle
 
-        return [Member("events", member_name(self._job, "events"), make)]
+        return [WatchedActor("events", member_name(self._job, "events"), make)]
 
     def _add_shards(self, shards: int) -> None:
-        for shard in range(len(self._seats), shards):
+        for shard in range(len(self._instances), shards):
             room = shard_group_name(self._job, shard)
-            seats = tuple(
-                ActorSeat(
+            instances = tuple(
+                ActorInstance(
                     self._member(
-                        seat_name(shard, seat),
-                        self._crew.shard,
-                        seat_name(shard, seat),
+                        instance_name(shard, instance),
+                        self._factory.shard,
+                        instance_name(shard, instance),
                         self._plan.resources.shard,
                         room,
-                        seat,
+                        instance,
                     )
                 )
-                for seat in range(1 + self._plan.standbys)
+                for instance in range(1 + self._plan.standbys)
             )
-            self._seats.append(seats)
-            self._watch.add([seat.member for seat in seats])
+            self._instances.append(instances)
+            self._watch.add([instance.member for instance in instances])
 
-    def _replica(self, number: int, rooms: Mapping[str, range]) -> Member:
+    def _replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
         """Describe a replica's actor. In a replacing run, it shares its predecessor's bundle and requests no CPU."""
-        job, run = self._job, self._crew.run
+        job, run = self._job, self._factory.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers
         )
         room, bundle = next(places, (replica_group_name(job, 0), number))
-        needs = NeedsSection(num_cpus=0) if run else self._plan.resources.replica
+        needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
         name, actor = f"replica-{number}", replica_name(job, number, run)
-        return self._member(name, self._crew.replica, number, needs, room, bundle, actor)
+        return self._member(name, self._factory.replica, number, needs, room, bundle, actor)
 
     def _member(
         self,
         name: str,
         crew: Callable[[Any], tuple[type, tuple[Any, ...]]],
         who: Any,
-        needs: NeedsSection,
+        needs: ResourcesSection,
         room: str,
         bundle: int,
         actor: str | None = None,
-    ) -> Member:
+    ) -> WatchedActor:
         called = actor or member_name(self._job, name)
-        return Member(name, called, lambda: make_member(called, *crew(who), needs, room, bundle))
+        return WatchedActor(
+            name, called, lambda: make_member(called, *crew(who), needs, room, bundle)
+        )
 
 
 def _shards_held(job: str) -> int:
     pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
-    found = (pattern.fullmatch(name) for name in rooms_held(job))
+    found = (pattern.fullmatch(name) for name in groups_held(job))
     return max((int(match[1]) + 1 for match in found if match), default=0)
 
 
-def _told(missing: Sequence[Member]) -> str:
+def _reported(missing: Sequence[WatchedActor]) -> str:
     return "; ".join(
         f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing

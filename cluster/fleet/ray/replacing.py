@@ -13,17 +13,17 @@ from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
 from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
-from trilith.cluster.fleet.ray.calls import answer_of, call
+from trilith.cluster.fleet.ray.calls import call, result_of
+from trilith.cluster.fleet.ray.capacity import free_once_ended, lacking, may_grow, wanted_text
 from trilith.cluster.fleet.ray.names import coordinator_name, events_name, replacing_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas, leave_behind
 from trilith.cluster.fleet.ray.placement import (
-    has_room,
+    has_group,
     is_as_wanted,
-    replica_rooms,
+    job_placements,
+    replica_groups,
     resources_text,
-    rooms_of,
 )
-from trilith.cluster.fleet.ray.room import free_once_ended, lacking, may_grow, wanted_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.operator_sections import NeedsSection
+    from trilith.job.operator_sections import ResourcesSection
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
 
-_ASK_S = 10.0
+_CALL_TIMEOUT_S = 10.0
 # Opening a source may list a bucket, or wait for a broker.
 _TRY_S = 300.0
 # Time for the workers to pause and for the last checkpoint.
@@ -48,7 +48,7 @@ _NOT_NOW = {
 
 
 @contextmanager
-def alone(job: str) -> Iterator[None]:
+def replacement_lock(job: str) -> Iterator[None]:
     """Hold the cluster-wide lock for replacing a job. Raises NotReplacedError.
 
     The lock is a placement group, because its name is unique, it dies with its driver, and it needs no
@@ -70,7 +70,7 @@ def alone(job: str) -> Iterator[None]:
 
 def is_being_replaced(job: str) -> bool:
     """Return whether a command holds the lock for replacing the job."""
-    return has_room(replacing_name(job))
+    return has_group(replacing_name(job))
 
 
 def check(
@@ -78,14 +78,14 @@ def check(
     plan: Plan,
     wanted: ResumeSpec,
     events: EventsPlace | None,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> None:
     """Check, without changing anything, that a new run with this plan can replace the job.
 
     Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
     _check_coordinator(job.name)
-    old = [one for one in find_replicas(job.name) if one.may_answer]
+    old = [one for one in find_replicas(job.name) if one.may_response]
     why = _obstacle(plan, old) if old else None
     if why is not None:
         raise NotReplacedError(job.name, why)
@@ -93,18 +93,18 @@ def check(
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     there = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
     task = ray.remote(num_cpus=0, max_retries=0)(_try_out).options(scheduling_strategy=there)
-    answer_of(
+    result_of(
         "the cluster", "the check of the source and the store", task.remote(job, wanted), _TRY_S
     )
-    _check_room(plan, events, replica_rooms(plan.name) if old else {}, say)
-    if old and not is_as_wanted(rooms_of(plan.name, plan.cluster)[-1]):
-        say(
+    _check_room(plan, events, replica_groups(plan.name) if old else {}, notify)
+    if old and not is_as_wanted(job_placements(plan.name, plan.cluster)[-1]):
+        notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"
         )
 
 
-def hand_over(job: str, say: Callable[[str], None]) -> list[FoundReplica]:
+def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
     """Stop a job's run gracefully, and return the replicas of all runs that keep serving.
 
     The caller must kill the other actors. Raises NotReplacedError.
@@ -118,13 +118,13 @@ def hand_over(job: str, say: Callable[[str], None]) -> list[FoundReplica]:
         if ended is None:
             raise NotReplacedError(job, _NOT_NOW["ended"])
         if ended.get("unsaved") is not None:
-            say(
+            notify(
                 "the new run resumes from the newest checkpoint and retrains on later records: "
                 f"{ended['unsaved']}"
             )
         elif ended:
-            say(f"the old run has ended after {ended['examples']:,} examples, all saved")
-    old = [one for one in find_replicas(job) if one.may_answer]
+            notify(f"the old run has ended after {ended['examples']:,} examples, all saved")
+    old = [one for one in find_replicas(job) if one.may_response]
     leave_behind(old)
     return old
 
@@ -136,7 +136,7 @@ def _check_coordinator(job: str) -> None:
     if not hasattr(handle, "hand_over"):
         raise NotReplacedError(job, f"it runs a release that cannot hand over; {_WITH_A_GAP}")
     try:
-        phase = call("the coordinator", handle, "phase", _ASK_S)
+        phase = call("the coordinator", handle, "phase", _CALL_TIMEOUT_S)
     except ShardUnavailableError as error:
         raise NotReplacedError(job, f"{error}; try again, or {_WITH_A_GAP}") from error
     if phase in _NOT_NOW:
@@ -149,11 +149,11 @@ def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
     if not replicas:
         return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"
     for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes)):
-        if max([new, *(one.standing[key] for one in old if one.standing is not None)]) > 1:
+        if max([new, *(one.state[key] for one in old if one.state is not None)]) > 1:
             return (
                 f"replicas cannot be replaced if either run sets serve.{key} above 1; {_WITH_A_GAP}"
             )
-    placed = max((numbers.stop for numbers in replica_rooms(plan.name).values()), default=0)
+    placed = max((numbers.stop for numbers in replica_groups(plan.name).values()), default=0)
     if plan.cluster.replicas_apart == "required" and replicas > placed:
         return (
             "added replicas cannot be guaranteed separate machines; set cluster.replicas_apart to "
@@ -170,15 +170,15 @@ def _check_room(
     plan: Plan,
     events: EventsPlace | None,
     kept: Mapping[str, range],
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> None:
     job, resources = plan.name, plan.cluster.resources
     free = free_once_ended(job, _held_beside(job), but=kept)
-    beside: list[tuple[str | None, str, NeedsSection]] = []
+    beside: list[tuple[str | None, str, ResourcesSection]] = []
     if events is not None:
         beside.append((events.node_id(), "the events service", resources.events))
     beside.append((None, "the coordinator", resources.coordinator))
-    missing = lacking(rooms_of(job, plan.cluster, kept), beside, free)
+    missing = lacking(job_placements(job, plan.cluster, kept), beside, free)
     if not missing:
         return
     has = "; ".join(resources_text(one) for one in free.values())
@@ -191,10 +191,14 @@ def _check_room(
             job,
             f"{why}; add machines, or lower cluster.resources or the numbers of shards, standbys, workers and replicas",
         )
-    say(f"{why}; training pauses until the cluster's autoscaler has added machines")
+    notify(f"{why}; training pauses until the cluster's autoscaler has added machines")
 
 
 def _held_beside(job: str) -> list[Any]:
     """Request the node and resources (actors.held_here) of each actor outside a placement group, such as an older coordinator."""
     found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
-    return [call(name, handle, "held", _ASK_S) for name, handle in found if hasattr(handle, "held")]
+    return [
+        call(name, handle, "held", _CALL_TIMEOUT_S)
+        for name, handle in found
+        if hasattr(handle, "held")
+    ]

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class JobGlance:
+class JobPoll:
     """The current status of a job on a cluster.
 
     process: The coordinator's process ID. said: The new messages for the user.

@@ -22,12 +22,12 @@ class JobShardActor(ShardActor):
 
     def __init__(self, spec: ShardActorSpec, holds: ShardSpec) -> None:
         """Compile the kernels for a shard like `holds`, then start the server."""
-        settle(self)
+        set_up_process(self)
         warm_up(holds)
         super().__init__(spec)
 
 
-def settle(actor: object) -> None:
+def set_up_process(actor: object) -> None:
     """Set up an actor's process: its name, thread switch interval and logging."""
     # Ray names a process after its actor class. Make ps show ray::clicks.shard-0.1, not ray::JobShardActor.
     type(actor).__name__ = ray.get_runtime_context().get_actor_name() or type(actor).__name__

@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.local_path import local_path
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.document import ErrorLocations, variables_of
 from trilith.job.open_source import NoSource
 from trilith.job.plan import with_options
+from trilith.job.planner import resolve
 from trilith.job.resolve_access import token_variables
 from trilith.job.resolve_base import base_source
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class JobText:
     file: str
     folder: str
     environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
-    spread: Spread = field(default_factory=Spread)
+    spread: ProcessCounts = field(default_factory=ProcessCounts)
     store: str | None = field(default=None, repr=False)
     init_from: str | None = field(default=None, repr=False)
     max_examples: int | None = None
@@ -65,7 +66,7 @@ class JobText:
         cls,
         job_file: Path,
         *,
-        spread: Spread,
+        spread: ProcessCounts,
         store: str | None = None,
         init_from: str | None = None,
         max_examples: int | None = None,

@@ -18,10 +18,10 @@ from trilith.base.allocator import trim_heap
 from trilith.base.errors import CodeMismatchError, StoreUnavailableError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.priority import run_behind_training
-from trilith.base.stopwatch import Attention
-from trilith.cluster.fleet.ray.calls import raised, said
+from trilith.base.stopwatch import Stopwatch
+from trilith.cluster.fleet.ray.calls import error_line, raised
 from trilith.cluster.fleet.ray.names import shard_group_name
-from trilith.cluster.fleet.ray.placement import find_room
+from trilith.cluster.fleet.ray.placement import find_group
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.opening import open_location
 
@@ -105,7 +105,7 @@ class RayTasks:
     ) -> list[R]:
         """Run the tasks in parallel. Raises StoreUnavailableError if every attempt at a task fails."""
         expected = _Expected(self._url, read_identity(location), code_fingerprint())
-        attention = Attention(self._clock)
+        attention = Stopwatch(self._clock)
         attempts: list[_Attempt[R]] = []
         try:
             attempts.extend(self._start(task, 1, expected, 0.0) for task in tasks)
@@ -134,7 +134,7 @@ class RayTasks:
         strategy: object = "SPREAD"
         if number == 1:
             with suppress(ValueError):
-                group = find_room(shard_group_name(self._job, task.shard))
+                group = find_group(shard_group_name(self._job, task.shard))
                 strategy = PlacementGroupSchedulingStrategy(group)
         remote = _remote().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
         return _Attempt(task, number, remote.remote(expected, task), now_s)
@@ -152,10 +152,10 @@ class RayTasks:
         except RayTaskError as error:
             cause = raised(error)
             if isinstance(cause, StoreUnavailableError | CodeMismatchError | ImportError):
-                raise _LostError(said(error)) from error
+                raise _LostError(error_line(error)) from error
             raise cause from error
         except (RayError, StopIteration) as error:
-            raise _LostError(said(error)) from error
+            raise _LostError(error_line(error)) from error
         attempt.heard_s = now_s
 
     def _retry(self, lost: _Attempt[R], why: str, expected: _Expected, now_s: float) -> _Attempt[R]:
@@ -186,12 +186,12 @@ def _run(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
     """Run a task in a low-priority thread of this Ray worker, and yield heartbeats until it ends."""
     written_bytes = 0
 
-    def note(n_bytes: int) -> None:
+    def record(n_bytes: int) -> None:
         nonlocal written_bytes
         written_bytes = n_bytes
 
     with ThreadPoolExecutor(1, "store-task", run_behind_training) as thread:
-        future = thread.submit(lambda: task.run(_open(expected, task), note))
+        future = thread.submit(lambda: task.run(_open(expected, task), record))
         while not wait([future], _HEARTBEAT_S).done:
             yield _Heartbeat(written_bytes)
     trim_heap()  # Ray may keep this process for the next task

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, RayTaskError
 
-from trilith.base.stopwatch import Attention
+from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.actors import end_hung
-from trilith.cluster.fleet.ray.calls import said
+from trilith.cluster.fleet.ray.calls import error_line
 from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ _BACK_S = 60.0
 
 
 @dataclass(slots=True)
-class Patience:
+class HangTimeout:
     """The adaptive timeout after which a silent process counts as hung.
 
     It grows with recent restarts, and with the number of silent processes, which suggests overloaded
@@ -80,13 +80,13 @@ class Patience:
 
 
 @dataclass(eq=False)
-class Member:
+class WatchedActor:
     """One supervised actor, across its restarts. Times are on the watcher's pause-aware clock.
 
     actor: Its Ray name. make: Gets or creates the actor. process: The live process's ID, else None.
     fault: Why it is down, if known. is_broken: Ray gave up on it, or it cannot be recreated.
     greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
-    asked_s: When hello_call was sent. begun_s: Since when its process is known to run without responding.
+    requested_s: When hello_call was sent. begun_s: Since when its process is known to run without responding.
     """
 
     name: str
@@ -102,24 +102,24 @@ class Member:
     stay_call: ObjectRef | None = field(default=None, repr=False)
     hello_call: ObjectRef | None = field(default=None, repr=False)
     due_s: float = 0.0
-    asked_s: float = 0.0
+    requested_s: float = 0.0
     begun_s: float | None = None
-    patience: Patience = field(default_factory=Patience, repr=False)
+    timeout: HangTimeout = field(default_factory=HangTimeout, repr=False)
 
 
-class Watch:
-    """A background thread that supervises actors. `say` reports those that die or return. Thread-safe."""
+class ActorWatcher:
+    """A background thread that supervises actors. `notify` reports those that die or return. Thread-safe."""
 
-    def __init__(self, clock: Clock, say: Callable[[str], None]) -> None:
+    def __init__(self, clock: Clock, notify: Callable[[str], None]) -> None:
         self._clock = clock
-        self._say = say
+        self._notify = notify
         self._changed = threading.Condition()
         self._changes = self._seen = 0
         self._silent = 0
-        self._members: list[Member] = []
+        self._members: list[WatchedActor] = []
         self._closed = self._ending = False
-        self._attention = Attention(clock, _PULSE_S)
-        self._looked_s = self._asked_ray_s = 0.0
+        self._attention = Stopwatch(clock, _PULSE_S)
+        self._polled_s = self._requested_ray_s = 0.0
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
     @property
@@ -147,28 +147,28 @@ class Watch:
         if self._thread.is_alive():
             self._thread.join(_CLOSE_S)
 
-    def add(self, members: Sequence[Member]) -> None:
+    def add(self, members: Sequence[WatchedActor]) -> None:
         """Start and supervise these actors."""
         with self._changed:
             self._members += members
 
-    def remove(self, members: Sequence[Member]) -> None:
+    def remove(self, members: Sequence[WatchedActor]) -> None:
         """Stop supervising these actors, without killing them."""
         with self._changed:
             self._members = [one for one in self._members if one not in members]
 
-    def miss(self, members: Sequence[Member]) -> None:
+    def miss(self, members: Sequence[WatchedActor]) -> None:
         """Mark those of these previously started actors that are not up as down."""
         with self._changed:
             for member in members:
                 if member.process is None and member.missed_s is None:
-                    member.missed_s = self._looked_s
+                    member.missed_s = self._polled_s
 
-    def fault_of(self, member: Member) -> str | None:
+    def fault_of(self, member: WatchedActor) -> str | None:
         """Return why an actor that was up is now down or slow to respond, or None."""
         if member.missed_s is not None:
-            return _why_missed(member, self._looked_s - member.missed_s)
-        late_s = self._looked_s - member.asked_s
+            return _why_missed(member, self._polled_s - member.missed_s)
+        late_s = self._polled_s - member.requested_s
         if member.process is None or member.hello_call is None or late_s < _LATE_S:
             return None
         return f"no response for {late_s:.0f} s"
@@ -180,7 +180,7 @@ class Watch:
             changed, self._seen = self._changes != self._seen, self._changes
             return changed
 
-    def wait_up(self, members: Sequence[Member], timeout_s: float) -> list[Member]:
+    def wait_up(self, members: Sequence[WatchedActor], timeout_s: float) -> list[WatchedActor]:
         """Wait until all these actors are up, and return those that are not."""
         with self._changed:
             self._changed.wait_for(
@@ -188,7 +188,7 @@ class Watch:
             )
             return [one for one in members if one.process is None]
 
-    def wait_down(self, members: Sequence[Member], timeout_s: float) -> bool:
+    def wait_down(self, members: Sequence[WatchedActor], timeout_s: float) -> bool:
         """Wait until all these actors are down. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
@@ -206,28 +206,28 @@ class Watch:
                 logger.exception("checking the job's actors failed; retrying")
                 self._pause()
 
-    def _round(self, members: Sequence[Member]) -> None:
+    def _round(self, members: Sequence[WatchedActor]) -> None:
         now_s = self._clock.monotonic_s()
-        looked_s = self._looked_s = self._attention.look()
-        self._find_begun(members, looked_s)
+        polled_s = self._polled_s = self._attention.look()
+        self._find_begun(members, polled_s)
         self._silent = sum(
             one.process is not None
             and one.hello_call is not None
-            and looked_s - one.asked_s >= _LATE_S
+            and polled_s - one.requested_s >= _LATE_S
             for one in members
         )
         pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
-        pending: dict[ObjectRef, Member] = {}
+        pending: dict[ObjectRef, WatchedActor] = {}
         news: list[ObjectRef] = []
         for member in members:
             if member.stay_call is None and now_s >= member.due_s and not self._ending:
-                self._begin(member, looked_s)
+                self._begin(member, polled_s)
             elif member.process is not None:
-                self._feel_pulse(member, looked_s, pulse_s)
+                self._ping(member, polled_s, pulse_s)
             elif member.begun_s is not None:
-                self._give_up_silent(member, member.begun_s, looked_s)
-            elif member.hello_call is not None and looked_s - member.asked_s >= _BEGIN_S:
-                self._begin_anew(member, looked_s)
+                self._give_up_silent(member, member.begun_s, polled_s)
+            elif member.hello_call is not None and polled_s - member.requested_s >= _BEGIN_S:
+                self._begin_anew(member, polled_s)
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
@@ -244,73 +244,73 @@ class Watch:
         for ref in ready:
             # If an actor has died, its other call no longer counts.
             if ref in (pending[ref].stay_call, pending[ref].hello_call):
-                self._answered(pending[ref], ref)
+                self._responded(pending[ref], ref)
 
     def _pause(self) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._closed, _ROUND_S)
 
-    def _begin(self, member: Member, looked_s: float) -> None:
+    def _begin(self, member: WatchedActor, polled_s: float) -> None:
         """Get or create the actor, then call stay() before hello(), so that one process receives both."""
         try:
             member.handle = member.make()
             # In ps, Ray names a process after its latest call, and this call never returns.
             member.stay_call = member.handle.stay.options(name=member.actor).remote()
-            member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
+            member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
         except (RayError, ValueError) as error:
             member.is_broken = member.missed_s is not None
             self._gone(member, error, _ANEW_S)
 
-    def _begin_anew(self, member: Member, looked_s: float) -> None:
+    def _begin_anew(self, member: WatchedActor, polled_s: float) -> None:
         """Restart a process that has never responded, because it may have hung while starting."""
         if self._ending or member.handle is None or not is_current_process():
             return
-        self._say(f"{member.name} has not started after {_BEGIN_S:g} s; restarting it")
+        self._notify(f"{member.name} has not started after {_BEGIN_S:g} s; restarting it")
         self._end_process(member)
         # The pending call may or may not reach the next process, so send a new one.
-        member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
+        member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
 
-    def _find_begun(self, members: Sequence[Member], looked_s: float) -> None:
+    def _find_begun(self, members: Sequence[WatchedActor], polled_s: float) -> None:
         """Find processes that run but have never responded. They may have hung before this watcher started."""
         unheard = [one for one in members if one.process is None and one.hello_call is not None]
-        if not unheard or looked_s - self._asked_ray_s < _PULSE_S:
+        if not unheard or polled_s - self._requested_ray_s < _PULSE_S:
             return
-        self._asked_ray_s = looked_s
+        self._requested_ray_s = polled_s
         begun = begun_actors()
         for member in unheard:
-            is_late = member.actor in begun and looked_s - member.asked_s >= _PULSE_S
-            member.begun_s = (member.begun_s or looked_s) if is_late else None
+            is_late = member.actor in begun and polled_s - member.requested_s >= _PULSE_S
+            member.begun_s = (member.begun_s or polled_s) if is_late else None
 
-    def _feel_pulse(self, member: Member, looked_s: float, every_s: float) -> None:
+    def _ping(self, member: WatchedActor, polled_s: float, every_s: float) -> None:
         """Ping a live actor, or restart it if its last ping has timed out."""
-        silent_s = looked_s - member.asked_s
+        silent_s = polled_s - member.requested_s
         if member.hello_call is None and silent_s >= every_s and member.handle is not None:
-            member.hello_call, member.asked_s = member.handle.hello.remote(), looked_s
+            member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
         elif member.hello_call is not None:
-            self._give_up_silent(member, member.asked_s, looked_s)
+            self._give_up_silent(member, member.requested_s, polled_s)
 
-    def _give_up_silent(self, member: Member, since_s: float, looked_s: float) -> None:
+    def _give_up_silent(self, member: WatchedActor, since_s: float, polled_s: float) -> None:
         """Restart a process if it has been silent for longer than its timeout."""
-        longest_s = member.patience.seconds(looked_s, self._silent)
-        if self._ending or looked_s - since_s < longest_s:
+        longest_s = member.timeout.seconds(polled_s, self._silent)
+        if self._ending or polled_s - since_s < longest_s:
             return
         # This blocks while the head is unreachable. By then the actor may have responded, or this process may
         # turn out to be the one that was cut off.
-        if not is_current_process() or _has_answered(member):
+        if not is_current_process() or _has_responded(member):
             return
-        member.patience.spend(looked_s)
+        member.timeout.spend(polled_s)
         with self._changed:
             member.process, member.fault = None, f"no response for {longest_s:g} s"
-            self._tell()
-        member.missed_s, member.has_hung = looked_s, True
+            self._report()
+        member.missed_s, member.has_hung = polled_s, True
         member.hello_call = member.begun_s = None
-        self._say(f"{member.name} is hung (no response for {longest_s:g} s); restarting it")
+        self._notify(f"{member.name} is hung (no response for {longest_s:g} s); restarting it")
         if member.handle is not None:
             end_hung(member.handle, member.actor)
 
-    def _answered(self, member: Member, ref: ObjectRef) -> None:
+    def _responded(self, member: WatchedActor, ref: ObjectRef) -> None:
         try:
-            answer = ray.get(ref, timeout=0)
+            respond = ray.get(ref, timeout=0)
         except RayTaskError as error:
             # The process runs but the call failed, so restart it.
             self._gone(member, error, _ANEW_S)
@@ -328,45 +328,45 @@ class Watch:
             return
         member.hello_call = member.begun_s = None
         with self._changed:
-            is_new = member.process != _process_of(answer)
-            member.greeting, member.fault, member.is_broken = answer, None, False
-            member.process = _process_of(answer)
+            is_new = member.process != _process_of(respond)
+            member.greeting, member.fault, member.is_broken = respond, None, False
+            member.process = _process_of(respond)
             if is_new:
-                self._tell()
+                self._report()
         if member.missed_s is not None:
             member.missed_s, member.has_hung = None, False
-            self._say(f"{member.name} is up again")
+            self._notify(f"{member.name} is up again")
 
-    def _end_process(self, member: Member) -> None:
+    def _end_process(self, member: WatchedActor) -> None:
         if member.handle is not None and not self._ending:
             ray.kill(member.handle, no_restart=False)
 
-    def _gone(self, member: Member, error: Exception | None, again_s: float) -> None:
+    def _gone(self, member: WatchedActor, error: Exception | None, again_s: float) -> None:
         member.stay_call = member.hello_call = member.begun_s = None
         member.due_s = self._clock.monotonic_s() + again_s
         with self._changed:
-            fault = None if error is None else said(error)
+            fault = None if error is None else error_line(error)
             if member.process is None and fault == member.fault:
                 return
             has_gone = member.process is not None and not self._ending
             member.process, member.fault = None, fault
-            self._tell()
+            self._report()
         if has_gone:
-            member.missed_s = self._looked_s
+            member.missed_s = self._polled_s
             why = f" ({fault})" if isinstance(error, RayTaskError) else ""
-            self._say(f"{member.name} has exited{why}; restarting it")
+            self._notify(f"{member.name} has exited{why}; restarting it")
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         self._changes += 1
         self._changed.notify_all()
 
 
-def _has_answered(member: Member) -> bool:
+def _has_responded(member: WatchedActor) -> bool:
     call = member.hello_call
     return call is not None and bool(ray.wait([call], timeout=0, fetch_local=False)[0])
 
 
-def _why_missed(member: Member, away_s: float) -> str:
+def _why_missed(member: WatchedActor, away_s: float) -> str:
     if member.is_broken and member.fault:
         return f"it cannot be restarted: {member.fault}"
     if member.begun_s is not None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
 
 
-class History:
+class CommitHistory:
     """A table's commits by index, with 0 as the newest. Not thread-safe.
 
     The last commit represents all expired commits. It adds the files that are older than the log, and removes

@@ -17,7 +17,7 @@ from trilith.ingest.sources.stored_columns import locate, project
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class TableRows:
         """Mark the rows whose event time is valid and not after until_us."""
         found = [np.empty(0, np.bool_)]
         for batch in self.read(file, [event_time.column]):
-            rows = Rows(batch, np.empty(0, np.int64))
+            rows = InputRows(batch, np.empty(0, np.int64))
             found.append(event_time.extract(rows) <= until_us)
             found[-1][list(rows.rejections)] = False
         return np.concatenate(found)

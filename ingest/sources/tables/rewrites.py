@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.sources.tables.history import History
+from trilith.ingest.sources.tables.history import CommitHistory
 from trilith.ingest.sources.tables.row_values import among, common_bounds, within
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Rewrites:
     def __init__(
         self, table: LakeTable, rows: TableRows, position: Callable[[str], int | None]
     ) -> None:
-        self.history = History(table, position)
+        self.history = CommitHistory(table, position)
         self._live = {file.partition: file for file in table.files}
         self._deleted = table.deleted
         self._rows = rows

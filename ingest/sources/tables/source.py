@@ -11,7 +11,7 @@ import numpy as np
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ParquetTable
 from trilith.ingest.sources.fingerprint import parse_name
-from trilith.ingest.sources.parts import Part
+from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.table_logs import ICEBERG_DATA
 from trilith.ingest.sources.tables.reader import (
     LakeTableReader,
@@ -78,7 +78,7 @@ class TableSource:
         notes, self._notes = self._notes, []
         return notes
 
-    def go_on(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+    def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         with self._lock:
             gone = {name for name in learned if self._own(name) not in self._live}
             if event_ts_us is None and gone == self._gone:
@@ -231,6 +231,6 @@ def _file_names(partition: str) -> Sequence[str]:
 
     The folder may have been read as plain files, from its subfolder `data`, or before it was copied.
     """
-    name = parse_name(Part.named(_AFTER.sub("", partition)).file)[0]
+    name = parse_name(FilePart.named(_AFTER.sub("", partition)).file)[0]
     within = name.rpartition(f"/{ICEBERG_DATA}/")[2]
     return name, f"{ICEBERG_DATA}/{name}", f"{ICEBERG_DATA}/{within}"

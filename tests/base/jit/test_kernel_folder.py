@@ -12,9 +12,13 @@ import pytest
 from numba.core.compiler import CompileResult
 from numba.core.dispatcher import Dispatcher
 
-from trilith.base.jit import decorators as jit
-from trilith.base.jit import kernel_folder
-from trilith.base.jit.kernel_folder import VARIABLE, Filling, KernelFolderError, folder_in_use
+from trilith.base.jit import decorators, kernel_folder
+from trilith.base.jit.kernel_folder import (
+    VARIABLE,
+    KernelFolderError,
+    WritableKernelFolder,
+    folder_in_use,
+)
 from trilith.base.jit.kernel_target import Target, native_target, portable_target
 from trilith.model.kernels.fids import cross_fids
 
@@ -32,19 +36,19 @@ def crossed(kernel) -> list[int]:
 
 def imported_anew():
     """The kernel, as a process has it that starts now; it is right."""
-    kernel = jit.kernel(cross_fids.py_func)
+    kernel = decorators.kernel(cross_fids.py_func)
     assert crossed(kernel) == crossed(cross_fids)
     return kernel
 
 
 @pytest.fixture(autouse=True)
 def _as_at_the_start(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(jit, "KERNELS", {})
+    monkeypatch.setattr(decorators, "KERNELS", {})
     monkeypatch.setattr(kernel_folder, "_filling", [])
     folder_in_use.cache_clear()
     yield
     folder_in_use.cache_clear()
-    jit._tell_of_other_numba.cache_clear()
+    decorators._report_of_other_numba.cache_clear()
 
 
 @pytest.fixture
@@ -52,7 +56,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """With that kernel, and named by the environment; made by somebody who keeps all files private."""
     usual = os.umask(0o077)
     try:
-        filling = Filling(tmp_path / "kernels", native_target())
+        filling = WritableKernelFolder(tmp_path / "kernels", native_target())
         kernel_folder.fill(filling)
         imported_anew()
         filling.save()
@@ -97,13 +101,15 @@ SPOILT = {
 }
 
 
-@pytest.mark.parametrize("told", SPOILT)
-def test_what_cannot_be_used_is_told_once_and_comes_from_elsewhere(folder, caplog, told) -> None:
-    SPOILT[told](folder)
+@pytest.mark.parametrize("reported", SPOILT)
+def test_what_cannot_be_used_is_told_once_and_comes_from_elsewhere(
+    folder, caplog, reported
+) -> None:
+    SPOILT[reported](folder)
     assert imported_anew().stats.cache_path is not None
     imported_anew()
     [record] = caplog.records
-    assert told in record.getMessage()
+    assert reported in record.getMessage()
     assert f"trilith warm-up JOB.yaml --out {folder}" in record.getMessage()
 
 
@@ -127,13 +133,13 @@ def test_a_change_to_any_source_of_kernels_is_another_version(tmp_path, monkeypa
 
 def test_filling_again_keeps_what_fits_and_what_is_not_ours(folder) -> None:
     (folder / "own.kernel").write_text("somebody's")
-    assert len(Filling(folder, native_target()).files()) == 1
-    assert not Filling(folder, Target("another")).files()
+    assert len(WritableKernelFolder(folder, native_target()).files()) == 1
+    assert not WritableKernelFolder(folder, Target("another")).files()
     assert {one.name for one in folder.iterdir()} == {"kernels.json", "own.kernel"}
 
 
 def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> None:
-    filling = Filling(tmp_path, portable_target())
+    filling = WritableKernelFolder(tmp_path, portable_target())
     kernel_folder.fill(filling)
     imported_anew()
     with pytest.raises(KernelFolderError, match="did not export"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trilith.base.rpc.addresses import why_unreached
+from trilith.base.rpc.addresses import explain_connection_failure
 
 
 @pytest.mark.parametrize(
@@ -50,4 +50,4 @@ from trilith.base.rpc.addresses import why_unreached
     ],
 )
 def test_what_grpc_says_of_a_connection_is_cut_to_the_cause(details: str, why: str | None) -> None:
-    assert why_unreached(details) == why
+    assert explain_connection_failure(details) == why

@@ -15,13 +15,13 @@ class Queue:
         self.waiting = 1
         self.clock = ManualClock()
         self.backlog = Backlog(self.clock, lambda: self.waiting)
-        self.answer(500)
+        self.respond(500)
 
-    def answer(self, calls: int, each_s: float = 0.005) -> None:
+    def respond(self, calls: int, each_s: float = 0.005) -> None:
         """Answer some calls."""
         for _ in range(calls):
             self.clock.advance_s(each_s)
-            self.backlog.answered()
+            self.backlog.responded()
 
     def longest(self) -> int:
         """How many may wait so that one more is taken in."""
@@ -40,45 +40,45 @@ def test_the_wait_is_that_of_the_calls_ahead() -> None:
 def test_a_server_that_has_nothing_to_do_does_not_count_as_slow() -> None:
     queue = Queue()
     queue.waiting = 0
-    queue.answer(1)
-    queue.answer(100, each_s=10.0)
+    queue.respond(1)
+    queue.respond(100, each_s=10.0)
     queue.waiting = 30
     assert queue.backlog.wait_s < 0.15
 
 
 def test_a_server_that_stood_still_does_not_count_as_slow() -> None:
     queue = Queue()
-    queue.answer(1, each_s=60.0)
+    queue.respond(1, each_s=60.0)
     queue.waiting = 30
     assert queue.backlog.wait_s < 0.5
 
 
 def test_a_server_that_became_slower_is_found_to_be() -> None:
     queue = Queue()
-    queue.answer(200, each_s=2.0)
+    queue.respond(200, each_s=2.0)
     assert queue.backlog.wait_s == pytest.approx(2.0, rel=0.01)
 
 
 def test_calls_wait_for_half_of_the_shortest_time_left() -> None:
     queue = Queue()
-    queue.backlog.asked(float("inf"))
+    queue.backlog.requested(float("inf"))
     assert queue.longest() == 9_999
-    queue.backlog.asked(2.0)
-    queue.backlog.asked(5.0)
+    queue.backlog.requested(2.0)
+    queue.backlog.requested(5.0)
     assert queue.longest() == pytest.approx(200, abs=1)
 
 
-def test_a_caller_in_a_hurry_does_not_have_others_refused() -> None:
+def test_a_caller_in_a_hurry_does_not_have_others_rejected() -> None:
     queue = Queue()
-    queue.backlog.asked(0.001)
+    queue.backlog.requested(0.001)
     assert queue.longest() == pytest.approx(LEAST_S * 200, abs=1)
 
 
 @pytest.mark.parametrize(("periods", "most"), [(1, 200), (2, 6_000)])
 def test_short_deadlines_are_forgotten(periods: int, most: int) -> None:
     queue = Queue()
-    queue.backlog.asked(2.0)
+    queue.backlog.requested(2.0)
     for _ in range(periods):
         queue.clock.advance_s(2.0)
-        queue.backlog.asked(60.0)
+        queue.backlog.requested(60.0)
     assert queue.longest() == pytest.approx(most, abs=1)

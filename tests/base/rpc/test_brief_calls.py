@@ -41,7 +41,7 @@ class Calls:
     def are_here(self, count: int = 1) -> list[bool]:
         """Of the next so many calls, whether this thread answers them."""
         while len(self.brief):
-            self.brief.answer_one()
+            self.brief.respond_one()
         found = [self._ran_in.get(timeout=30) != "pool" for _ in range(count)]
         until(lambda: self.threads.are_idle, "idle threads")
         return found
@@ -90,7 +90,7 @@ def test_no_call_is_answered_here_while_a_thread_may_have_its_turn(calls: Calls)
     gate = threading.Event()
     calls.begin("Recommend", work=gate.wait)
     calls.begin()
-    calls.brief.answer_one()
+    calls.brief.respond_one()
     gate.set()
     assert calls.are_here(2) == [False, False]
 

@@ -50,10 +50,10 @@ class Call:
         for callback in self._at_end:
             callback()
 
-    def _send(self, answer: health_pb2.HealthCheckResponse | None) -> None:
+    def _send(self, respond: health_pb2.HealthCheckResponse | None) -> None:
         self.sending.set()
         assert self.let_through.wait(DEADLINE_S)
-        self.said.append(None if answer is None else answer.status)
+        self.said.append(None if respond is None else respond.status)
 
 
 def test_who_watches_is_told_of_changes_and_of_nothing_twice() -> None:
@@ -98,7 +98,7 @@ def test_a_message_on_its_way_holds_up_nobody_who_leaves(what: str) -> None:
         slow.begin()
         slow.sending.clear()
         slow.let_through.clear()
-        doing = health.end if what == "is told of the end" else told(health)
+        doing = health.end if what == "is told of the end" else reported(health)
     thread = threading.Thread(target=doing)
     thread.start()
     assert slow.sending.wait(DEADLINE_S)
@@ -111,7 +111,7 @@ def test_a_message_on_its_way_holds_up_nobody_who_leaves(what: str) -> None:
     assert has_left
 
 
-def told(health: Health) -> Callable[[], None]:
+def reported(health: Health) -> Callable[[], None]:
     return lambda: health.announce(serving=True)
 
 
@@ -122,7 +122,7 @@ def test_what_is_said_last_is_true_however_messages_overtake_each_other() -> Non
     coming = threading.Thread(target=call.begin)
     coming.start()
     assert call.sending.wait(DEADLINE_S)
-    telling = threading.Thread(target=told(health))
+    telling = threading.Thread(target=reported(health))
     telling.start()
     call.let_through.set()
     coming.join(DEADLINE_S)

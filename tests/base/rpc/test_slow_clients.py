@@ -11,13 +11,13 @@ from tests.ps.net.served import DEADLINE_S
 from trilith.base.clock import ManualClock
 from trilith.base.rpc.call_threads import CallThreads
 from trilith.base.rpc.slow_clients import (
-    ANSWER_S,
     BODY_S,
+    CALL_TIMEOUT_S,
     MANY,
     MOMENT_S,
     SHORT_BODY_S,
     UnfinishedCalls,
-    UntakenAnswers,
+    UnreadResponses,
 )
 
 if TYPE_CHECKING:
@@ -45,13 +45,13 @@ class Call:
 
 def test_a_call_whose_answer_is_not_taken_is_ended() -> None:
     clock = ManualClock()
-    untaken = UntakenAnswers(clock)
+    untaken = UnreadResponses(clock)
     calls: list[Any] = [Call(), Call(), Call(left_s=1.0)]
     for call in calls:
         untaken.add(call)
     assert calls[2].over is None  # gRPC ends it at its deadline
     calls[1].over()
-    clock.advance_s(ANSWER_S - 1)
+    clock.advance_s(CALL_TIMEOUT_S - 1)
     untaken.look()
     assert not calls[0].is_ended
     clock.advance_s(1)

@@ -10,7 +10,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.rpc import stream_window
 from trilith.base.rpc.call_threads import CallThreads
 from trilith.base.rpc.intake import Intake
-from trilith.base.rpc.stream_window import GONE_S, LEAST, STEP, StreamWindows
+from trilith.base.rpc.stream_window import GONE_S, LEAST, STEP, StreamLimits
 
 STREAMS = 100
 
@@ -26,32 +26,32 @@ class Call:
         self._taken[self._peer] -= 1
 
 
-def refuse(windows: StreamWindows, calls: int, taken: dict[str, int], peer: str = "a") -> None:
+def reject(windows: StreamLimits, calls: int, taken: dict[str, int], peer: str = "a") -> None:
     for _ in range(calls):
         if windows.may_narrow:
             windows.narrow(Call(peer, taken), peer)
 
 
-def test_refused_calls_take_places_until_the_server_has_caught_up() -> None:
-    windows, taken = StreamWindows(STREAMS, ManualClock()), dict[str, int]()
-    refuse(windows, 30, taken)
+def test_rejected_calls_take_places_until_the_server_has_caught_up() -> None:
+    windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
+    reject(windows, 30, taken)
     assert taken == {"a": 30}
     for widen in (True, False, True):
-        windows.answered("a", widen=widen)
+        windows.responded("a", widen=widen)
     assert taken == {"a": 28}
 
 
 def test_a_connection_always_has_some_streams() -> None:
-    windows, taken = StreamWindows(STREAMS, ManualClock()), dict[str, int]()
-    refuse(windows, 1_000, taken)
+    windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
+    reject(windows, 1_000, taken)
     assert taken == {"a": STREAMS - LEAST}
 
 
 def test_few_calls_are_kept_of_all_connections_together(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
-    windows, taken = StreamWindows(STREAMS, ManualClock()), dict[str, int]()
+    windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     for peer in ("a", "b"):
-        refuse(windows, 40, taken, peer)
+        reject(windows, 40, taken, peer)
     assert taken == {"a": 40, "b": 10}
     windows.widen()
     assert taken == {"a": 40 - STEP, "b": 0}
@@ -61,10 +61,10 @@ def test_few_calls_are_kept_of_all_connections_together(monkeypatch: Any) -> Non
     assert not windows.are_narrow
 
 
-def test_refusals_that_kept_nothing_are_forgiven_once_nothing_waits(monkeypatch: Any) -> None:
+def test_rejections_that_kept_nothing_are_forgiven_once_nothing_waits(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", STREAMS)
-    windows, taken = StreamWindows(STREAMS, ManualClock()), dict[str, int]()
-    refuse(windows, 2 * STREAMS, taken)
+    windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
+    reject(windows, 2 * STREAMS, taken)
     assert not windows.may_narrow
     windows.widen()
     assert windows.may_narrow
@@ -73,13 +73,13 @@ def test_refusals_that_kept_nothing_are_forgiven_once_nothing_waits(monkeypatch:
 def test_what_is_kept_of_connections_that_are_gone_is_let_go(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
     clock, taken = ManualClock(), dict[str, int]()
-    windows = StreamWindows(STREAMS, clock)
+    windows = StreamLimits(STREAMS, clock)
     for peer in ("gone", "there"):
-        refuse(windows, 25, taken, peer)
+        reject(windows, 25, taken, peer)
     assert not windows.may_narrow
     for _ in range(2):
         clock.advance_s(0.6 * GONE_S)
-        windows.answered("there", widen=False)
+        windows.responded("there", widen=False)
         windows.look()
     assert taken == {"gone": 0, "there": 25}
     assert windows.may_narrow
@@ -87,8 +87,8 @@ def test_what_is_kept_of_connections_that_are_gone_is_let_go(monkeypatch: Any) -
 
 def test_calls_of_unknown_connections_are_kept_until_nothing_waits() -> None:
     clock, taken = ManualClock(), dict[str, int]()
-    windows = StreamWindows(STREAMS, clock)
-    refuse(windows, 10, taken, peer="")
+    windows = StreamLimits(STREAMS, clock)
+    reject(windows, 10, taken, peer="")
     clock.advance_s(2 * GONE_S)
     windows.look()
     assert taken == {"": 10}
@@ -101,7 +101,7 @@ def test_no_more_streams_come_while_callers_go_before_they_are_taken_in() -> Non
     clock, taken = ManualClock(), dict[str, int]()
     threads = CallThreads(1, 1, "calls")
     intake = Intake("", clock, threads, turns=1, max_streams=STREAMS, max_bytes=1)
-    refuse(intake._windows, STEP, taken)
+    reject(intake._windows, STEP, taken)
     intake.arrivals._was_late = True
     intake.look()
     assert taken == {"a": STEP}

@@ -8,8 +8,8 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
-from trilith.base.rpc.metadata import said_token
-from trilith.base.rpc.tokens import OwnToken, Tokens, TokenSource, first_of
+from trilith.base.rpc.metadata import bearer_token
+from trilith.base.rpc.tokens import ClientToken, Tokens, TokenSource, first_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,13 +21,13 @@ def test_only_who_says_a_token_is_let_in(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
     file.write_text(f"{TWO}\n\n", encoding="utf-8")
     tokens = Tokens([TokenSource(ONE), TokenSource(file=file)], ManualClock())
-    assert tokens.refusal(ONE.encode()) is None
-    assert tokens.refusal(TWO.encode()) is None
+    assert tokens.rejection(ONE.encode()) is None
+    assert tokens.rejection(TWO.encode()) is None
     for said, why in ((b"", "none was sent"), (b"the-", "wrong"), (f"{TWO}\n".encode(), "wrong")):
-        refusal = tokens.refusal(said)
-        assert refusal is not None
-        assert why in refusal.why
-        assert refusal.retry_after_s is None
+        rejection = tokens.rejection(said)
+        assert rejection is not None
+        assert why in rejection.why
+        assert rejection.retry_after_s is None
 
 
 def test_a_token_makes_so_many_calls_a_second_and_others_are_not_slowed() -> None:
@@ -35,29 +35,29 @@ def test_a_token_makes_so_many_calls_a_second_and_others_are_not_slowed() -> Non
     tokens = Tokens([TokenSource(ONE, calls_per_s=10.0), TokenSource(TWO)], clock)
     made = 0
     for _ in range(1_000):
-        made += tokens.refusal(ONE.encode()) is None
-        assert tokens.refusal(TWO.encode()) is None
+        made += tokens.rejection(ONE.encode()) is None
+        assert tokens.rejection(TWO.encode()) is None
         clock.advance_s(0.01)
     assert made == 10 + 10 * 10 - 1
-    refusal = next(filter(None, (tokens.refusal(ONE.encode()) for _ in range(20))))
-    assert refusal.retry_after_s is not None
-    clock.advance_s(refusal.retry_after_s)
-    assert tokens.refusal(ONE.encode()) is None
+    rejection = next(filter(None, (tokens.rejection(ONE.encode()) for _ in range(20))))
+    assert rejection.retry_after_s is not None
+    clock.advance_s(rejection.retry_after_s)
+    assert tokens.rejection(ONE.encode()) is None
 
 
 def test_a_slow_pace_lets_the_first_call_in() -> None:
     clock = ManualClock()
     tokens = Tokens([TokenSource(ONE, calls_per_s=0.1)], clock)
-    assert tokens.refusal(ONE.encode()) is None
-    assert tokens.refusal(ONE.encode()) is not None
+    assert tokens.rejection(ONE.encode()) is None
+    assert tokens.rejection(ONE.encode()) is not None
     clock.advance_s(10.0)
-    assert tokens.refusal(ONE.encode()) is None
+    assert tokens.rejection(ONE.encode()) is None
 
 
 def test_a_file_that_was_replaced_is_read_again(tmp_path: Path) -> None:
     clock, file = ManualClock(), tmp_path / "tokens"
     file.write_text(ONE, encoding="utf-8")
-    tokens, own = Tokens([TokenSource(file=file)], clock), OwnToken(file)
+    tokens, own = Tokens([TokenSource(file=file)], clock), ClientToken(file)
 
     def replace(text: str) -> None:
         (tmp_path / "new").write_text(text, encoding="utf-8")
@@ -65,30 +65,30 @@ def test_a_file_that_was_replaced_is_read_again(tmp_path: Path) -> None:
         clock.advance_s(10.0)
 
     replace(f"{TWO}\n{ONE}")
-    assert tokens.refusal(ONE.encode()) is None
-    assert tokens.refusal(TWO.encode()) is None
+    assert tokens.rejection(ONE.encode()) is None
+    assert tokens.rejection(TWO.encode()) is None
     assert own.metadata == (("authorization", f"Bearer {TWO}"),)
     replace(TWO)
-    assert tokens.refusal(ONE.encode()) is not None
+    assert tokens.rejection(ONE.encode()) is not None
     # What cannot be right changes nothing.
     for text in ("", "short", "has a space in it"):
         replace(text)
-        assert tokens.refusal(TWO.encode()) is None
+        assert tokens.rejection(TWO.encode()) is None
         assert own.metadata == (("authorization", f"Bearer {TWO}"),)
     file.unlink()
     clock.advance_s(10.0)
-    assert tokens.refusal(TWO.encode()) is None
+    assert tokens.rejection(TWO.encode()) is None
 
 
-def test_what_cannot_be_a_token_is_refused_without_showing_it(tmp_path: Path) -> None:
+def test_what_cannot_be_a_token_is_rejected_without_showing_it(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
     for text in ("geheim", "geheim geheim", "gehéim-gehéim", ""):
-        with pytest.raises(SpecError, match="8 or more printable ASCII") as refused:
+        with pytest.raises(SpecError, match="8 or more printable ASCII") as rejected:
             TokenSource(text)
         file.write_text(f"{ONE}\n{text or 'x'}\n", encoding="utf-8")
         with pytest.raises(SpecError, match=f"{file}.*8 or more") as unread:
             Tokens([TokenSource(file=file)], ManualClock())
-        assert "geh" not in f"{refused.value}{unread.value}"
+        assert "geh" not in f"{rejected.value}{unread.value}"
     assert ONE not in repr(TokenSource(ONE))
 
 
@@ -103,6 +103,6 @@ def test_own_processes_say_a_token_of_any_number_of_calls(tmp_path: Path) -> Non
     ids=["usual", "lower", "blanks", "bare"],
 )
 def test_a_token_may_be_said_as_http_allows(said: str) -> None:
-    assert said_token((("x", "y"), ("authorization", said.format(ONE)))) == ONE.encode()
-    assert said_token((("authorization", f"Basic {ONE}"),)) != ONE.encode()
-    assert said_token((("authorization", "Bearer "),)) == b""
+    assert bearer_token((("x", "y"), ("authorization", said.format(ONE)))) == ONE.encode()
+    assert bearer_token((("authorization", f"Basic {ONE}"),)) != ONE.encode()
+    assert bearer_token((("authorization", "Bearer "),)) == b""

@@ -46,18 +46,18 @@ def test_no_field_of_a_message_that_can_be_decoded_is_blamed() -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)  # noqa: S311
     whole = REQUEST.SerializeToString()
-    named = refused = 0
+    named = rejected = 0
     for _ in range(2_000):
         data = bytes_changed(whole, rng)
         where = broken_field(data, KIND)
         try:
             pb.PredictRequest.FromString(data)
         except DecodeError:
-            refused += 1
+            rejected += 1
             named += where is not None
         else:
             assert where is None or "groups are not supported" in where, data
-    assert named > 0.98 * refused
+    assert named > 0.98 * rejected
 
 
 def test_a_long_request_is_read_up_to_a_bound() -> None:

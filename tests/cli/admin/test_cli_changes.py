@@ -19,7 +19,7 @@ pytestmark = pytest.mark.system
 @pytest.fixture
 def attended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Standard input is a terminal."""
-    monkeypatch.setattr("trilith.cli.admin.confirmation.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.confirmation.is_interactive", lambda: True)
 
 
 def test_snapshot_create(server: AdminServer, job: RecordingJob) -> None:

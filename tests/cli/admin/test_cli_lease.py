@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.admin.commands import heavy_imports, run
 from tests.cluster.admin.stores import SmallJob, make_store
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.base.clock import ManualClock
 from trilith.cluster.admin.offline import OfflineStore
 
@@ -101,7 +101,7 @@ def test_a_command_that_needs_a_running_job_says_so(tmp_path: Path, command: lis
 def test_the_next_coordinator_is_waited_for(
     server: AdminServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
     look, seen, successors = OfflineStore.succession, list[str | None](), list[SmallJob]()
 
     def look_and_take_over(store: OfflineStore) -> str | None:
@@ -125,7 +125,7 @@ def test_the_next_coordinator_is_waited_for(
 def test_a_coordinator_that_nobody_replaces_is_waited_for_no_longer_than_asked(
     tmp_path: Path,
 ) -> None:
-    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
     result = run("status", "-t", tmp_path, "--timeout", 0.01)
     assert result.exit_code == 3
     assert "is being replaced; try again, or run the command that started the job" in result.stderr
@@ -135,13 +135,13 @@ def test_where_nobody_takes_over_nobody_is_waited_for(tmp_path: Path) -> None:
     """A job of one process that died, one of a cluster that ended in order, and one that has been dead for long."""
     store = OfflineStore.at(str(tmp_path))
     assert store.succession() is None
-    SmallJob(tmp_path, admin=refusing(), dead=True)
+    SmallJob(tmp_path, admin=rejecting(), dead=True)
     assert store.succession() is None
-    ended = SmallJob(tmp_path, admin=refusing(), on_cluster=True)
+    ended = SmallJob(tmp_path, admin=rejecting(), on_cluster=True)
     assert store.succession() is None  # it runs
     ended.close()
     assert store.succession() is None
-    SmallJob(tmp_path, admin=refusing(), dead=True, on_cluster=True)
+    SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
     assert store.succession() is not None
     later = ManualClock(store.clock.now_us() + 61_000_000)
     assert replace(store, clock=later).succession() is None

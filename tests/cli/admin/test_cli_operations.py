@@ -15,7 +15,7 @@ from tests.cli.admin.commands import run
 from tests.cluster.admin.job import DEADLINE_S, OPERATION, STATUS, RecordingJob
 from tests.conditions import until
 from trilith.base.errors import JobBusyError, OperationCancelledError
-from trilith.cli.admin.operating import operate
+from trilith.cli.admin.long_operations import operate
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.server import AdminServer
 
@@ -91,7 +91,7 @@ def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
 def test_in_a_terminal_ctrl_c_asks_whether_to_cancel_it(
     waiting: tuple[WaitingJob, AdminServer], monkeypatch: pytest.MonkeyPatch, says: str
 ) -> None:
-    monkeypatch.setattr("trilith.cli.admin.operating.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.long_operations.is_attended", lambda: True)
     job, server = waiting
     with interrupted(job):
         result = run(*RESHARD, server.address, says=says)
@@ -106,40 +106,40 @@ def test_it_says_what_the_operation_waits_for(
     server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job.state = replace(STATUS, operations=(OPERATION,))
-    told: list[str] = []
+    reported: list[str] = []
     monkeypatch.setattr(
-        "trilith.cli.admin.progress.Step.__call__", lambda _, what: told.append(what)
+        "trilith.cli.admin.progress.ProgressText.__call__", lambda _, what: reported.append(what)
     )
 
     def do() -> None:
-        until(lambda: told, "it is told")
+        until(lambda: reported, "it is told")
 
     with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
         operate(client, "reshard to 3", "resharding to 3 shards", do)
-    assert told[0] == f"resharding to 3 shards: waiting for {OPERATION.waits_for}"
+    assert reported[0] == f"resharding to 3 shards: waiting for {OPERATION.waits_for}"
 
 
 def test_it_says_that_the_job_does_not_answer(
     server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     monkeypatch.setattr(
-        "trilith.cli.admin.progress.Step.__call__", lambda _, what: told.append(what)
+        "trilith.cli.admin.progress.ProgressText.__call__", lambda _, what: reported.append(what)
     )
-    monkeypatch.setattr("trilith.cli.admin.operating._LOOK_S", 0.01)
-    monkeypatch.setattr("trilith.cli.admin.operating._ANSWER_S", 0.01)
+    monkeypatch.setattr("trilith.cli.admin.long_operations._POLL_S", 0.01)
+    monkeypatch.setattr("trilith.cli.admin.long_operations._CALL_TIMEOUT_S", 0.01)
     hangs = threading.Event()
     monkeypatch.setattr(job, "status", lambda: hangs.wait(DEADLINE_S))
 
     def do() -> None:
-        until(lambda: told, "it is told")
+        until(lambda: reported, "it is told")
 
     try:
         with AdminClient(server.address) as client:
             operate(client, "failover of shard 1", "replacing shard 1", do)
     finally:
         hangs.set()
-    assert told[0] == "replacing shard 1: the job is not responding"
+    assert reported[0] == "replacing shard 1: the job is not responding"
 
 
 @pytest.mark.parametrize("name", ["prune", "expire"])
@@ -177,7 +177,7 @@ def test_expire_can_be_tried_first(
     assert found == {"dry_run": True, "rows_expired": {"items": 0, "users": 12}}
     assert job.calls == [("expire", "dry")] * 2
     monkeypatch.setattr("trilith.cli.admin.operations.is_attended", lambda: True)
-    monkeypatch.setattr("trilith.cli.admin.confirmation.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.confirmation.is_interactive", lambda: True)
     job.calls.clear()
     assert run("expire", "-t", server.address, says="n\n").exit_code == 4
     assert run("expire", "-t", server.address, says="y\n").exit_code == 0

@@ -56,7 +56,7 @@ def test_status_names_what_is_paused_once(server: AdminServer, job: RecordingJob
     assert "clicks  paused (training)  model" in run("status", "-t", server.address).output
 
 
-def test_status_of_a_job_without_any_figures(server: AdminServer, job: RecordingJob) -> None:
+def test_status_of_a_job_without_any_metrics(server: AdminServer, job: RecordingJob) -> None:
     job.state = replace(BARE, state="[red]odd", metrics={"auc": float("nan")})
     result = run("status", "-t", server.address)
     assert result.exit_code == 0, result.output

@@ -12,7 +12,7 @@ from tests.cli.admin.commands import run
 from tests.cluster.admin.job import STORE
 from tests.cluster.admin.stores import SmallJob, make_store
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.snapshots import create_snapshot
@@ -46,7 +46,7 @@ def test_a_folder_that_is_not_a_store_is_neither_read_nor_changed(tmp_path: Path
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("store")
     make_store(path, epochs=4)
-    catalog = Catalog(open_location(str(path)))
+    catalog = CheckpointCatalog(open_location(str(path)))
     create_snapshot(catalog, "v1", Cursor(2, 1), now_us=5)
     return path
 
@@ -130,7 +130,7 @@ class TestOneStore:
         assert json.loads(result.stdout)["error"] == "NoCheckpointError"
         assert "it has epochs 1 to 4, and snapshots v1 (see ps-admin list)" in result.stderr
 
-    def test_dry_runs_and_refusals_change_nothing(self, store: Path) -> None:
+    def test_dry_runs_and_rejections_change_nothing(self, store: Path) -> None:
         before = {file: file.read_bytes() for file in store.rglob("*") if file.is_file()}
         for command in (
             ["prune", "--keep-checkpoints", "1"],

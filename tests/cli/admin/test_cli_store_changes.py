@@ -13,7 +13,7 @@ from tests.cluster.admin.stores import make_store
 from tests.ps.store.models import pulled, rows_of, specs
 from trilith.base.errors import StoreUnavailableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.location import UNFINISHED
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
@@ -35,7 +35,7 @@ def test_reshard_makes_a_checkpoint_of_the_same_model(tmp_path: Path) -> None:
     assert (found["shards_before"], found["shards_after"], found["epoch"]) == (2, 3, 4)
     assert found["generation"] == 2
     location = open_location(str(tmp_path))
-    made = Catalog(location).read(Cursor(4, 2))
+    made = CheckpointCatalog(location).read(Cursor(4, 2))
     assert (made.worker, made.positions, made.rows) == (
         manifests[-1].worker,
         manifests[-1].positions,
@@ -88,7 +88,7 @@ def test_an_export_is_a_store_of_its_own(tmp_path: Path, url: str) -> None:
     assert result.exit_code == 0, result.output
     assert "1 of 1 checkpoints can be restored" in result.output
     location = open_location(str(copy))
-    made = Catalog(location).read_epoch(2)
+    made = CheckpointCatalog(location).read_epoch(2)
     assert made == manifests[1]
     assert restore_shards(location, made, specs(2))
     again = run("snapshot", "export", 2, copy, "-t", tmp_path / "x")
@@ -143,7 +143,7 @@ def test_without_a_job_a_snapshot_is_of_the_newest_checkpoint(tmp_path: Path) ->
 
 def test_snapshot_delete(tmp_path: Path) -> None:
     make_store(tmp_path, epochs=2)
-    create_snapshot(Catalog(open_location(str(tmp_path))), "v1", Cursor(1, 1), now_us=5)
+    create_snapshot(CheckpointCatalog(open_location(str(tmp_path))), "v1", Cursor(1, 1), now_us=5)
     result = run("snapshot", "delete", "v1", "--yes", "--json", "-t", tmp_path)
     assert result.exit_code == 0, result.output
     assert json.loads(result.stdout) == {"dry_run": False, "snapshot": "v1", "epoch": 1}

@@ -72,7 +72,7 @@ def test_a_full_disk_behind_the_output_costs_the_output_alone(
     assert learned(tmp_path) == RECORDS
 
 
-def test_figures_that_cannot_be_written_are_one_line_after_all_was_learned(
+def test_metrics_that_cannot_be_written_are_one_line_after_all_was_learned(
     tmp_path: Path, said: IO[str]
 ) -> None:
     (tmp_path / "outcome.json").symlink_to("/dev/full")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
-from tests.ports import refusing
+from tests.ports import rejecting
 from tests.serving.world import make_world
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import from_admin
@@ -64,7 +64,7 @@ def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
     job = Job()
     job.replicas = (ReplicaStatus("replica:8500", True, (1,), (1,), 1, None, None, None),)
     with AdminServer(job, AdminSection(tokens=(TokenSource(TOKEN),))) as admin:
-        targets = from_admin(f"{refusing()}, {admin.address},{refusing()}", TOKEN)
+        targets = from_admin(f"{rejecting()}, {admin.address},{rejecting()}", TOKEN)
         assert targets() == targets() == ("replica:8500",)
     with pytest.raises(AdminUnreachableError):
         targets()
@@ -77,4 +77,4 @@ def test_a_wrong_token_and_an_absent_job_are_errors() -> None:
     ):
         from_admin(admin.address, "another")()
     with pytest.raises(AdminUnreachableError, match="cannot reach the job"):
-        from_admin(refusing(), TOKEN)()
+        from_admin(rejecting(), TOKEN)()

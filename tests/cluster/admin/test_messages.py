@@ -7,25 +7,25 @@ from dataclasses import dataclass, fields
 import pytest
 
 from trilith.cluster.admin import admin_pb2 as pb
-from trilith.cluster.admin.messages import PAIRS, Pair, message_of, report_of
+from trilith.cluster.admin.messages import PAIRS, ReportCodec, message_of, report_of
 from trilith.cluster.coordinator.reports import Problem
 
 
 @pytest.mark.parametrize("pair", PAIRS.values(), ids=PAIRS)
-def test_what_may_be_none_may_be_absent(pair: Pair) -> None:
+def test_what_may_be_none_may_be_absent(pair: ReportCodec) -> None:
     described = pair.message.DESCRIPTOR.fields_by_name
     none = {field.name for field in fields(pair.report) if str(field.type).endswith("| None")}
     assert none == {name for name, field in described.items() if field.has_presence}
 
 
-def test_a_field_without_a_partner_is_refused() -> None:
+def test_a_field_without_a_partner_is_rejected() -> None:
     @dataclass
     class Range:
         begin: int
         until: int
 
     with pytest.raises(TypeError, match=r"Range and its message differ in \['end', 'until'\]"):
-        Pair(Range, pb.Range)
+        ReportCodec(Range, pb.Range)
 
 
 def test_a_problem_arrives_complete() -> None:

@@ -156,8 +156,8 @@ def test_the_export_rejects_other_time_units_and_nulls_that_a_server_would_fill_
 def test_the_program_reads_lines_and_asks_for_what_a_server_would_fill_in(tmp_path) -> None:
     job = shop_job(tmp_path, features=[USER, ITEM, BEFORE])
     train(job)
-    refused = export(job, "--format", "onnx")
-    assert (refused.exit_code, "--job must be given together" in refused.output) == (2, True)
+    rejected = export(job, "--format", "onnx")
+    assert (rejected.exit_code, "--job must be given together" in rejected.output) == (2, True)
     assert "as ONNX" in export(job, "--format", "onnx", "--job", job).output
     lines = '{"user": 1, "item": "i7", "before as served": ["i3"]}\n{"user": 1, "item": "i7"}\n'
     done = subprocess.run(

@@ -26,7 +26,7 @@ from tests.cluster.admin.job import (
     RecordingJob,
 )
 from tests.conditions import until
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.base.errors import (
     CorruptFileError,
     IncompatibleModelError,
@@ -52,7 +52,7 @@ from trilith.cluster.admin.errors import (
 from trilith.cluster.admin.server import SERVICE, AdminServer
 from trilith.cluster.admin.service import MOST_OPERATIONS
 from trilith.job.operator_sections import AdminSection
-from trilith.ps.faults import KINDS
+from trilith.ps.grpc_errors import KINDS
 from trilith.ps.store.serving_record import ModelSource
 
 pytestmark = pytest.mark.system
@@ -80,7 +80,7 @@ def test_a_status_arrives_complete(client: AdminClient, job: RecordingJob) -> No
 def test_no_proxy_stands_between_operator_and_job(
     server: AdminServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("http_proxy", f"http://{refusing()}")
+    monkeypatch.setenv("http_proxy", f"http://{rejecting()}")
     monkeypatch.delenv("no_proxy", raising=False)
     with AdminClient(f"localhost:{server.port}", timeout_s=DEADLINE_S) as client:
         assert client.status() == STATUS
@@ -178,11 +178,11 @@ def test_other_clients_see_a_status_code(
     job.fails = error
     with (
         grpc.insecure_channel(server.address) as channel,
-        pytest.raises(grpc.RpcError) as refused,
+        pytest.raises(grpc.RpcError) as rejected,
     ):
         pb_grpc.AdminStub(channel).GetStatus(pb.GetStatusRequest(), timeout=DEADLINE_S)
-    assert refused.value.code() is code
-    assert refused.value.details() == str(error)
+    assert rejected.value.code() is code
+    assert rejected.value.details() == str(error)
 
 
 def test_a_fault_is_logged_under_an_id_and_hides_its_message(
@@ -213,7 +213,7 @@ def test_a_fault_is_logged_under_an_id_and_hides_its_message(
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_wrong_request_is_refused_before_the_job_is_asked(
+def test_a_wrong_request_is_rejected_before_the_job_is_asked(
     server: AdminServer, job: RecordingJob, request_: Any, message: str
 ) -> None:
     with grpc.insecure_channel(server.address) as channel:
@@ -224,9 +224,9 @@ def test_a_wrong_request_is_refused_before_the_job_is_asked(
             pb.PauseRequest: stub.Pause,
             pb.RollbackRequest: stub.Rollback,
         }
-        with pytest.raises(grpc.RpcError, match=message) as refused:
+        with pytest.raises(grpc.RpcError, match=message) as rejected:
             calls[type(request_)](request_, timeout=DEADLINE_S)
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert job.calls == []
 
 
@@ -239,8 +239,8 @@ def test_however_many_operations_wait_status_and_cancel_are_answered(
     def roll_back(epoch: int) -> None:
         done.append(client.rollback(epoch, {}, dry_run=epoch % 2 == 0).to_epoch)
 
-    under_way = [threading.Thread(target=roll_back, args=(n,)) for n in range(MOST_OPERATIONS)]
-    for thread in under_way:
+    in_flight = [threading.Thread(target=roll_back, args=(n,)) for n in range(MOST_OPERATIONS)]
+    for thread in in_flight:
         thread.start()
     try:
         until(lambda: len(job.calls) == MOST_OPERATIONS, "all have begun")
@@ -252,7 +252,7 @@ def test_however_many_operations_wait_status_and_cancel_are_answered(
         assert client.cancel("reshard to 3") == client.cancel() == OPERATION
     finally:
         job.gate.set()
-        for thread in under_way:
+        for thread in in_flight:
             thread.join(DEADLINE_S)
     assert sorted(done) == list(range(MOST_OPERATIONS))
     assert client.expire() == {"items": 0, "users": 12}
@@ -268,15 +268,15 @@ def test_a_deadline_ends_the_wait_but_not_the_operation(
     server: AdminServer, job: RecordingJob
 ) -> None:
     job.gate = threading.Event()
-    refusals: list[PsError] = []
+    rejections: list[PsError] = []
     with AdminClient(server.address, timeout_s=1.0) as impatient:
         # On a machine that is busy the time may be over before the job hears of it.
         while not job.waiting.is_set():
-            with pytest.raises(PsError) as refused:
+            with pytest.raises(PsError) as rejected:
                 impatient.failover(1)
-            refusals.append(refused.value)
-    assert isinstance(refusals[0], AdminTimeoutError)
-    assert "continues in the job: see ps-admin status" in str(refusals[0])
+            rejections.append(rejected.value)
+    assert isinstance(rejections[0], AdminTimeoutError)
+    assert "continues in the job: see ps-admin status" in str(rejections[0])
     with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
         assert client.status() == STATUS
         assert ("failover", 1) in job.calls
@@ -294,11 +294,11 @@ def test_health_and_reflection(server: AdminServer) -> None:
     with grpc.insecure_channel(server.address) as channel:
         health: Any = health_pb2_grpc.HealthStub(channel)
         for name in ("", SERVICE):
-            answer = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=DEADLINE_S)
-            assert answer.status == health_pb2.HealthCheckResponse.SERVING
+            respond = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=DEADLINE_S)
+            assert respond.status == health_pb2.HealthCheckResponse.SERVING
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
-        asked = reflection_pb2.ServerReflectionRequest(list_services="")
-        listed = next(stub.ServerReflectionInfo(iter([asked]), timeout=DEADLINE_S))
+        requested = reflection_pb2.ServerReflectionRequest(list_services="")
+        listed = next(stub.ServerReflectionInfo(iter([requested]), timeout=DEADLINE_S))
     names = {service.name for service in listed.list_services_response.service}
     assert "trilith.admin.v1.Admin" in names
 

@@ -38,7 +38,7 @@ EVERYWHERE = "0.0.0.0"  # noqa: S104
         (AdminSection(port=70_000), "port is 70000"),
     ],
 )
-def test_settings_that_let_strangers_in_are_refused(
+def test_settings_that_let_strangers_in_are_rejected(
     job: RecordingJob, settings: AdminSection, message: str
 ) -> None:
     with pytest.raises(SpecError, match=message):
@@ -52,7 +52,7 @@ def test_repr_hides_token_and_key() -> None:
 
 
 @pytest.mark.system
-def test_a_call_without_the_token_is_refused(job: RecordingJob) -> None:
+def test_a_call_without_the_token_is_rejected(job: RecordingJob) -> None:
     with AdminServer(job, AdminSection(tokens=TOKENS)) as server:
         for token, message in ((None, "none was sent"), ("wrong", "the token is wrong")):
             with (

@@ -23,7 +23,7 @@ def test_a_job_without_faults_trains_and_saves(make_world: Callable[..., World])
 def test_supervision_threads_end_without_waiting_for_their_next_poll(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trilith.cluster.coordinator.supervisor.LOOK_S", NEVER_S)
+    monkeypatch.setattr("trilith.cluster.coordinator.supervisor.POLL_S", NEVER_S)
     coordinator = make_world().start()
     threads = [thread for thread in coordinator._threads if thread.name in {"supervise", "deal"}]
     assert [thread.is_alive() for thread in threads] == [True, True]
@@ -38,11 +38,11 @@ def test_a_job_is_no_longer_finished_once_a_leader_is_replaced(
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_to(None)
-    worker, seat = world.cluster.worker_seats[0], world.leader(0)
+    worker, instance = world.cluster.worker_instances[0], world.leader(0)
     world.suspend(worker)
-    seat.kill()
+    instance.kill()
     world.until(lambda: world.leader(0) is None, "the death is noticed")
-    seat.start()
+    instance.start()
     world.wait_for_leaders()
     assert world.position("p") < world.stream.lengths["p"]
     assert not coordinator.is_finished
@@ -55,10 +55,10 @@ def test_a_restarted_shard_server_leads_again(make_world: Callable[..., World]) 
     world.stream.limit = 20
     world.start()
     world.train_past(10)
-    seat = world.leader(1)
-    seat.kill()
+    instance = world.leader(1)
+    instance.kill()
     world.until(lambda: world.leader(1) is None, "the death is noticed")
-    seat.start()
+    instance.start()
     world.wait_for_leaders()
     world.finish_and_check()
 
@@ -67,7 +67,9 @@ def test_a_standby_takes_over_with_unsaved_updates(make_world: Callable[..., Wor
     world = make_world(standbys=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_past(10)
-    standby = next(seat for seat in world.cluster.shard_seats[0] if seat is not world.leader(0))
+    standby = next(
+        instance for instance in world.cluster.shard_instances[0] if instance is not world.leader(0)
+    )
     world.until(lambda: standby.port.hello().positions.get("p", 0) >= 10, "the standby follows")
     world.leader(0).kill()
     world.until(lambda: world.leader(0) is standby, "the standby leads")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def store(tmp_path: Path, scheduler: Scheduler) -> Iterator[CheckpointStore]:
     opened = CheckpointStore(
-        "job", StoreSection(str(tmp_path)), clock=scheduler, say=print, successor=False
+        "job", StoreSection(str(tmp_path)), clock=scheduler, notify=print, successor=False
     )
     opened.begin((ShardSpec("m", ()),), (ShardChain(0, None, ()),), None)
     yield opened

@@ -18,7 +18,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.ps.shard_spec import ShardSpec
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.writer import StoreWriter
@@ -34,7 +34,7 @@ def test_every_checkpoint_is_a_consistent_model(make_world: Callable[..., World]
     world = make_world(shards=3, workers=2, checkpoint_every_s=0.05, lengths={"p": 200, "q": 150})
     world.start()
     world.finish_and_check()
-    catalog = Catalog(world.cluster.store)
+    catalog = CheckpointCatalog(world.cluster.store)
     checkpoints = catalog.checkpoints()
     epochs = [checkpoint.at.epoch for checkpoint in checkpoints]
     assert len(epochs) >= 4
@@ -67,7 +67,7 @@ def test_an_idle_job_commits_no_checkpoints(make_world: Callable[..., World]) ->
 def test_a_successor_continues_above_unsaved_epochs(make_world: Callable[..., World]) -> None:
     world = make_world(checkpoint_every_s=NEVER_S)
     coordinator = world.start()
-    coordinator.job.epochs.note(5_000)
+    coordinator.job.epochs.record(5_000)
     world.train_to(None)
     coordinator.checkpoints.seal()
     # The store has no such epoch, so the successor must get it from the shard servers.
@@ -106,9 +106,9 @@ def test_stop_waits_for_a_lost_shard(
     world = make_world(standbys=standbys, checkpoint_every_s=NEVER_S)
     world.start()
     world.train_to(None)
-    seat = world.leader(1)
-    die = seat.kill if standbys else lambda: world.restart(seat)
-    died = world.before(command, seat, die, when=world.has_barrier)
+    instance = world.leader(1)
+    die = instance.kill if standbys else lambda: world.restart(instance)
+    died = world.before(command, instance, die, when=world.has_barrier)
     world.finish_and_check()
     assert died.is_set()
 
@@ -144,7 +144,7 @@ def test_only_a_successor_can_replace_a_running_coordinator(
         world.cluster.new_coordinator(successor=False)
     with pytest.raises(StoreInUseError):
         world.cluster.new_coordinator(successor=True, name="another job")
-    world.cluster.coordinator_seat.start()  # The old coordinator keeps running.
+    world.cluster.coordinator_instance.start()  # The old coordinator keeps running.
     new = world.wait_for_leaders()
     world.until(lambda: old.job.lifecycle.replaced is not None, "the old coordinator notices")
     world.until(lambda: new.job.members.worker(0), "the worker reports to the new coordinator")

@@ -146,6 +146,6 @@ def test_a_crash_during_construction_leaves_the_store_unchanged(
             "main", lambda: cluster.new_coordinator(successor=False), Process("coordinator")
         )
     assert world.newest().at == before.at
-    world.restart(cluster.worker_seats[0])  # The stop ended it.
+    world.restart(cluster.worker_instances[0])  # The stop ended it.
     world.replace_coordinator()
     assert len(world.finish_and_check().shards) == 2

@@ -18,7 +18,7 @@ SAVED = Cursor(10, 3)
 
 
 @dataclass
-class Seat:
+class Instance:
     name: str
 
     @property
@@ -35,7 +35,7 @@ def process(
 ) -> Candidate:
     at = None if cursor is None else Cursor(*cursor)
     return Candidate(
-        Seat(name),
+        Instance(name),
         ShardServerStatus(name, "node", 1, "a", role, "f", shard, shards, cursor=at),
     )
 
@@ -68,7 +68,7 @@ def test_nobody_is_chosen_where_nobody_is() -> None:
 def test_whoever_is_furthest_on_leads(there: list[Candidate], expected: tuple[str, str]) -> None:
     choice = elect(there, 0, 2, SAVED)
     assert choice is not None
-    assert (choice.how, choice.candidate.seat.name) == expected
+    assert (choice.how, choice.candidate.instance.name) == expected
 
 
 def test_nothing_is_kept_where_the_job_goes_on_from_elsewhere() -> None:
@@ -81,7 +81,7 @@ def test_who_is_to_be_replaced_leads_only_where_there_is_no_other() -> None:
     old, standby = process("a", "leading", (12, 3)), process("b", "following", (11, 3))
     choice = elect([old, standby], 0, 2, SAVED, avoid="a")
     assert choice is not None
-    assert (choice.how, choice.candidate.seat.name) == ("promote", "b")
+    assert (choice.how, choice.candidate.instance.name) == ("promote", "b")
     choice = elect([old], 0, 2, SAVED, avoid="a")
     assert choice is not None
     assert choice.how == "restore"

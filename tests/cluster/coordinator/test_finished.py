@@ -71,8 +71,8 @@ def test_a_leader_dies_during_the_final_stop(make_world: Callable[..., World]) -
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_to(None)
-    seat = world.leader(0)
-    died = world.before("save", seat, lambda: world.restart(seat))
+    instance = world.leader(0)
+    died = world.before("save", instance, lambda: world.restart(instance))
     world.finish_and_check()
     assert died.is_set()
     assert coordinator.is_finished
@@ -98,9 +98,9 @@ def test_a_job_that_cannot_be_trained_to_the_end_again_fails(
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_to(None)
-    seat = world.leader(0)
+    instance = world.leader(0)
     world.stream.limit = 10
-    world.before("save", seat, lambda: world.restart(seat))
+    world.before("save", instance, lambda: world.restart(instance))
     with pytest.raises(StoreError, match="may lack the end of the stream"):
         coordinator.stop(to_end=True)
     assert not coordinator.is_finished

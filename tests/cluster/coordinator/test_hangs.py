@@ -25,7 +25,7 @@ def test_a_standby_takes_over_while_listing_partitions_hangs(
     is_listing, released, partitions = Event(), Event(), world.stream.partitions
 
     def hang() -> list[str]:
-        if world.scheduler.current.process is world.cluster.coordinator_seat.running:
+        if world.scheduler.current.process is world.cluster.coordinator_instance.running:
             is_listing.set()
             released.wait()
         return partitions()
@@ -66,7 +66,7 @@ def test_the_result_is_known_if_shards_are_lost_after_the_last_checkpoint(
     world.train_to(None)
     world.until(lambda: job.progress(ended=False).event_ts_us == 40_000_000, "the shards report")
     world.coordinator.stop()
-    for [seat] in world.cluster.shard_seats:
-        seat.kill(is_noticed=False)
+    for [instance] in world.cluster.shard_instances:
+        instance.kill(is_noticed=False)
     result = job.result(ended=True)
     assert (result.examples, result.event_ts_us) == (70, 40_000_000)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
-from trilith.cluster.coordinator.barrier import standstill
-from trilith.ps.store.catalog import Catalog
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.ps.store.catalog import CheckpointCatalog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,12 +27,12 @@ def test_an_interrupted_rollback_has_no_effect(make_world: Callable[..., World])
     world.train_to(10)
     good = world.target.create_snapshot("good")
     world.train_to(20)
-    seat = world.leader(2)
-    world.before("roll_back", seat, seat.kill)
+    instance = world.leader(2)
+    world.before("roll_back", instance, instance.kill)
     with pytest.raises(ShardUnavailableError):
         world.target.rollback(good.epoch, {"p": ((15, 25),)}, dry_run=False)
     assert world.target.status().skips == {}
-    seat.start()
+    instance.start()
     world.finish_and_check()
 
 
@@ -66,7 +66,7 @@ def test_shards_that_went_back_in_a_failed_rollback_are_restored(
 
     def die() -> None:
         world.scheduler.sleep(0.1)  # standbys apply the rollback's block
-        world.restart(cluster.coordinator_seat)
+        world.restart(cluster.coordinator_instance)
         if failure == "both die":
             world.restart(leader)
 
@@ -94,7 +94,7 @@ def test_training_resumes_if_a_worker_is_replaced_during_a_rollback(
     good = world.target.create_snapshot("good")
 
     def replace_worker() -> None:
-        world.restart(world.cluster.worker_seats[0])
+        world.restart(world.cluster.worker_instances[0])
         world.scheduler.sleep(3.0)
 
     replaced = world.before("roll_back", world.leader(0), replace_worker)
@@ -135,18 +135,18 @@ def test_a_new_shard_that_dies_as_resharding_ends_is_restored(
     world.stream.limit = 10
     world.start()
     world.train_to(10)
-    [seat] = world.cluster.shard_seats[0]
+    [instance] = world.cluster.shard_instances[0]
 
     def die_after_leading(name: str, process: object, is_handled: bool) -> None:
-        if name == "lead" and process is seat.running and is_handled:
+        if name == "lead" and process is instance.running and is_handled:
             world.cluster.network.observers.remove(die_after_leading)
-            world.before("seal", seat, lambda: world.restart(seat))
+            world.before("seal", instance, lambda: world.restart(instance))
 
     world.cluster.network.observers.append(die_after_leading)
-    first = seat.running
+    first = instance.running
     world.target.reshard(1, dry_run=False)
     assert len(world.finish_and_check().shards) == 1
-    assert seat.running is not first
+    assert instance.running is not first
 
 
 def test_an_operation_that_outlasts_the_coordinator_fails_with_a_reason(
@@ -178,11 +178,11 @@ def test_a_barrier_times_out_if_a_worker_hangs(make_world: Callable[..., World])
     world = make_world(workers=2)
     job = world.start().job
     world.train_past(10)
-    stuck = world.cluster.worker_seats[1]
+    stuck = world.cluster.worker_instances[1]
     world.suspend(stuck)
     with (
         pytest.raises(JobBusyError, match=r"worker\(s\) 1 did not pause"),
-        standstill(job, "a test", 5.0),
+        paused_workers(job, "a test", 5.0),
     ):
         raise AssertionError("the barrier was reached without worker 1")
     assert not world.has_barrier()
@@ -202,5 +202,5 @@ def test_concurrent_operations_run_one_at_a_time(make_world: Callable[..., World
     pinned = [checkpoint for checkpoint in target.checkpoints() if checkpoint.pinned_by]
     assert sorted(checkpoint.pinned_by or "" for checkpoint in pinned) == names
     for checkpoint in pinned:
-        world.check_checkpoint(Catalog(world.cluster.store).read_epoch(checkpoint.epoch))
+        world.check_checkpoint(CheckpointCatalog(world.cluster.store).read_epoch(checkpoint.epoch))
     world.finish_and_check()

@@ -66,7 +66,7 @@ def test_a_status_may_lag_only_while_many_workers_train() -> None:
     def report(examples: int, phase: str = "learning") -> None:
         for number in range(40):
             heartbeat = WorkerHeartbeat(number, "process", "here", "same", phase, 1)
-            members.note(replace(heartbeat, state=WorkerState(metrics, examples=examples)))
+            members.record(replace(heartbeat, state=WorkerState(metrics, examples=examples)))
 
     report(1)
     assert members.recently_merged().examples == 40

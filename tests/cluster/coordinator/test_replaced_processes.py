@@ -20,7 +20,7 @@ def test_replicas_follow_a_former_leader_that_leads_again(make_world: Callable[.
     world.stream.limit = 10
     world.start()
     world.train_to(10)
-    former, replica = world.leader(0), world.cluster.replica_seats[0].program.replica
+    former, replica = world.leader(0), world.cluster.replica_instances[0].program.replica
 
     def lose_command(name: str, process: Process, _: bool) -> None:
         if name == "follow" and process is former.running:
@@ -38,10 +38,10 @@ def test_replicas_follow_a_former_leader_that_leads_again(make_world: Callable[.
 
 def test_heartbeats_of_a_replaced_worker_are_ignored(make_world: Callable[..., World]) -> None:
     world = make_world(lengths={"p": 200})
-    job, seat = world.start().job, world.cluster.worker_seats[0]
+    job, instance = world.start().job, world.cluster.worker_instances[0]
     world.train_past(10)
-    replaced = seat.process
-    seat.start()
+    replaced = instance.process
+    instance.start()
     world.until(lambda: job.ownership.live().get(0, replaced) != replaced, "its successor is up")
     assert not world.scheduler.until(lambda: job.members.worker(0).process == replaced, 3.0, 0.01)
     world.finish_and_check()

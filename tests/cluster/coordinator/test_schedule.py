@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.cluster.coordinator.schedule import Interval
+from trilith.cluster.coordinator.schedule import IntervalTimer
 
 
 def due_at(every_s: float, polls: list[float]) -> list[float]:
     """The polls at which it was due, of an interval that begins at 0."""
-    interval = Interval(every_s, 0.0)
+    interval = IntervalTimer(every_s, 0.0)
     return [now_s for now_s in polls if interval.is_due(now_s)]
 
 

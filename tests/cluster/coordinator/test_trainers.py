@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerSigns
+from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerLeaseMonitor
 from trilith.ps.store.lease import LEASE_S, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
@@ -48,7 +48,7 @@ def elsewhere() -> LeaseHolder:
 
 def test_a_process_of_this_machine_that_dies_is_missed_at_the_next_look(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
-    signs = TrainerSigns("candidate", location, clock)
+    signs = TrainerLeaseMonitor("candidate", location, clock)
     taken(location, clock, here())
     assert signs.look().state == "alive"
     taken(location, clock, dead(here()))
@@ -61,7 +61,7 @@ def test_a_job_elsewhere_is_judged_by_no_clock_but_ours(location: Location, ever
     """Its clock is an hour behind, then it dies: within seconds it is called silent, and dead once its lease is over."""
     clock, its_clock = ManualClock(7_200_000_000), ManualClock(3_600_000_000)
     lease = taken(location, its_clock, elsewhere())
-    signs = TrainerSigns("candidate", location, clock)
+    signs = TrainerLeaseMonitor("candidate", location, clock)
     for second in range(100):
         assert signs.look().state == "alive"
         for one in (clock, its_clock):
@@ -84,13 +84,13 @@ def test_one_that_ended_in_order_says_when(location: Location) -> None:
     lease = taken(location, clock, elsewhere())
     clock.advance_s(3.0)
     lease.release()
-    found = TrainerSigns("candidate", location, clock).look()
+    found = TrainerLeaseMonitor("candidate", location, clock).look()
     assert (found.state, found.ended_us) == ("ended", clock.now_us())
 
 
 def test_a_coordinator_that_a_cluster_replaces_is_given_time_for_it(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
-    signs = TrainerSigns("candidate", location, clock)
+    signs = TrainerLeaseMonitor("candidate", location, clock)
     taken(location, clock, dead(here(is_replaced=True)))
     assert signs.look().state == "replacing"
     clock.advance_s(REPLACED_WITHIN_S)
@@ -100,4 +100,4 @@ def test_a_coordinator_that_a_cluster_replaces_is_given_time_for_it(location: Lo
 
 
 def test_a_store_without_a_lease_says_nothing(location: Location) -> None:
-    assert TrainerSigns("candidate", location, ManualClock(0)).look().state == "unknown"
+    assert TrainerLeaseMonitor("candidate", location, ManualClock(0)).look().state == "unknown"

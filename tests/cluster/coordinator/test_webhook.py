@@ -50,7 +50,7 @@ def test_an_event_is_told_again_until_it_is_taken(monkeypatch: pytest.MonkeyPatc
     assert took == [(f"/{SECRET}", {"event": "held"}), (f"/{SECRET}", {"event": "released"})]
 
 
-def test_a_server_that_refuses_is_named_without_its_secret(
+def test_a_server_that_rejects_is_named_without_its_secret(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(webhook, "_PAUSES_S", (0.0,))

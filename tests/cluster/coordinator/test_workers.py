@@ -1,4 +1,4 @@
-"""Partitions move between workers as workers start, die and fail."""
+"""Partitions move between workers start, die and fail."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from trilith.base.errors import CodeMismatchError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.status import useless
+from trilith.cluster.coordinator.status import unusable_processes
 from trilith.cluster.fleet import job_processes
 from trilith.ingest.errors import SourceError
 
@@ -31,7 +31,7 @@ def test_partitions_of_a_dead_worker_move_and_some_come_back(
 ) -> None:
     world = make_world(workers=2, lengths=dict.fromkeys("pqrs", 100))
     ownership = world.start().job.ownership
-    survivor, victim = world.cluster.worker_seats
+    survivor, victim = world.cluster.worker_instances
     until_owners_are(world, {0, 1})
     world.train_past(10)
     before, first = owners(world), ownership.of(0, survivor.process)
@@ -50,7 +50,7 @@ def test_a_worker_that_runs_other_code_gets_no_partitions(
     world = make_world(workers=2)
 
     def fingerprint() -> str:
-        is_other = world.scheduler.current.process is world.cluster.worker_seats[1].running
+        is_other = world.scheduler.current.process is world.cluster.worker_instances[1].running
         return "0.0 py3.11 other" if is_other else code_fingerprint()
 
     monkeypatch.setattr(job_processes, "code_fingerprint", fingerprint)
@@ -59,7 +59,7 @@ def test_a_worker_that_runs_other_code_gets_no_partitions(
     world.train_to(None)
     [message] = [message for message in world.messages if "0.0 py3.11 other" in message]
     assert "node of worker-1" in message
-    assert useless(world.coordinator.job) == {
+    assert unusable_processes(world.coordinator.job) == {
         "worker-1": "it runs 0.0 py3.11 other on node of worker-1, which is not the job's code"
     }
     world.finish_and_check()
@@ -75,7 +75,7 @@ def test_a_job_whose_shards_run_other_code_does_not_start(
     world.until(lambda: world.cluster.coordinator, "the coordinator has started")
     with pytest.raises(CodeMismatchError, match=r"node of shard-0\.0.*1\.0 py3\.11 wanted"):
         world.coordinator.wait_whole(5.0)
-    assert all(world.coordinator.job.compatibility.refusal(f"shard-{n}.0") for n in range(2))
+    assert all(world.coordinator.job.compatibility.rejection(f"shard-{n}.0") for n in range(2))
 
 
 def test_a_new_partition_is_assigned_and_read(make_world: Callable[..., World]) -> None:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from tests.simulation.invariants import PROGRESS
 from tests.simulation.threads import Event
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.simulation.cluster import Cluster, Seat
+    from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.invariants import Checker
     from tests.simulation.scheduler import Process
     from tests.simulation.threads import Future
@@ -57,8 +57,8 @@ class World:
 
     def replace_coordinator(self) -> Coordinator:
         """Kill the coordinator, start its successor, and wait until every shard has a leader."""
-        self.cluster.coordinator_seat.kill()
-        self.cluster.coordinator_seat.start()
+        self.cluster.coordinator_instance.kill()
+        self.cluster.coordinator_instance.start()
         return self.wait_for_leaders()
 
     def wait_for_leaders(self) -> Coordinator:
@@ -66,25 +66,25 @@ class World:
         self.coordinator.wait_whole(TIMEOUT_S)
         return self.coordinator
 
-    def restart(self, seat: Seat) -> None:
+    def restart(self, instance: Instance) -> None:
         """Kill a process, and start another in its seat a moment later. The process itself may call this."""
 
         def start() -> None:
             self.scheduler.sleep(_RESTART_S)
-            seat.start()
+            instance.start()
 
         self.scheduler.spawn("restart", start, self.scheduler.main.process)
-        seat.kill()
+        instance.kill()
 
-    def suspend(self, seat: Seat) -> None:
+    def suspend(self, instance: Instance) -> None:
         """Make a process hang. The fleet still reports that it is up."""
-        assert seat.running is not None
-        self.scheduler.suspend(seat.running)
+        assert instance.running is not None
+        self.scheduler.suspend(instance.running)
 
     def before(
         self,
         command: str,
-        seat: Seat,
+        instance: Instance,
         action: Callable[[], object],
         when: Callable[[], object] = lambda: True,
     ) -> Event:
@@ -92,7 +92,7 @@ class World:
         reached = Event()
 
         def observe(name: str, process: Process, is_handled: bool) -> None:
-            is_match = name == command and process is seat.running and not is_handled
+            is_match = name == command and process is instance.running and not is_handled
             if is_match and not reached.is_set() and when():
                 reached.set()
                 action()
@@ -108,14 +108,16 @@ class World:
         return self.coordinator.job.barrier.number is not None
 
     def leader(self, shard: int) -> Any:
-        """Return the Seat of a shard's leader, or None if the shard has no leader."""
+        """Return the Instance of a shard's leader, or None if the shard has no leader."""
         led = self.coordinator.job.leaders.of(shard)
-        return None if led is None else led.seat
+        return None if led is None else led.instance
 
     def position(self, partition: str) -> int:
         """Return the furthest position of any live shard server in a partition."""
-        seats = [seat for seats in self.cluster.shard_seats for seat in seats]
-        return max(_positions(seat).get(partition, 0) for seat in seats)
+        instances = [
+            instance for instances in self.cluster.shard_instances for instance in instances
+        ]
+        return max(_positions(instance).get(partition, 0) for instance in instances)
 
     def until(self, holds: Callable[[], object], what: str) -> None:
         assert self.scheduler.until(holds, TIMEOUT_S), f"timed out waiting until {what}"
@@ -137,7 +139,7 @@ class World:
 
         def is_trained() -> bool:
             leaders = map(self.leader, range(self.coordinator.job.shards))
-            is_there = all(_positions(seat) == ends for seat in leaders)
+            is_there = all(_positions(instance) == ends for instance in leaders)
             return is_there and (limit is not None or self.coordinator.is_finished)
 
         def is_saved() -> bool:
@@ -151,7 +153,7 @@ class World:
     def newest(self) -> Manifest:
         """Read the newest complete checkpoint from the store."""
         with self.scheduler.atomic():
-            manifest = Catalog(self.cluster.store).newest_whole()
+            manifest = CheckpointCatalog(self.cluster.store).newest_intact()
         assert manifest is not None
         return manifest
 
@@ -179,7 +181,7 @@ class World:
         self.scheduler.fail(PROGRESS, f"the scenario has not ended after {_SCENARIO_S:g} s")
 
 
-def _positions(seat: Seat | None) -> dict[str, int]:
-    if seat is None or seat.process is None or seat.program is None:
+def _positions(instance: Instance | None) -> dict[str, int]:
+    if instance is None or instance.process is None or instance.program is None:
         return {}
-    return dict(seat.program.hello().positions)
+    return dict(instance.program.hello().positions)

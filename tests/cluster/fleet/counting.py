@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.ingest.stream.offset_ranges import union
 from trilith.model.fids import integer_fids, slot_prefix
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 
@@ -67,7 +67,7 @@ def write_job(folder: Path, *, rest_s: float = 0.0, **sections: Any) -> Path:
 
 def newest(folder: Path, store: str | None = None) -> Manifest:
     """The newest checkpoint of the job in a folder. store: its URL, where it is elsewhere."""
-    manifest = Catalog(open_location(store or str(folder / "kept"))).newest_whole()
+    manifest = CheckpointCatalog(open_location(store or str(folder / "kept"))).newest_intact()
     assert manifest is not None
     return manifest
 

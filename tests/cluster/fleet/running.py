@@ -12,9 +12,10 @@ from tests.ports import free_port
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
-from trilith.job.resolve_runtime import Spread
-from trilith.ps.store.catalog import Catalog
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 
@@ -30,11 +31,11 @@ if TYPE_CHECKING:
 
 SHARDS = 2
 # For whatever must happen; on a machine with much else to do it takes its time.
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 # Six thousand examples a second for each worker. After every barrier, a worker rests for a whole chunk of 8,192 records.
 REST_S = 0.01
 # Each look at a job has its coordinator add up what all workers measured.
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class RunningCounts:
@@ -62,7 +63,7 @@ class RunningCounts:
 
     def until(self, what: str, holds: Callable[[], object]) -> None:
         """Wait for what the job does by itself."""
-        until(holds, lambda: f"{what}; said {self.said[-10:]}", _LOOK_S)
+        until(holds, lambda: f"{what}; said {self.said[-10:]}", _POLL_S)
 
     def learn(self, examples: int = 1_000) -> None:
         """Wait until all shards have learned so many more."""
@@ -78,7 +79,9 @@ class RunningCounts:
         """See that a checkpoint (None: the newest) has every example once, but for those left out."""
         manifest = newest(self.folder)
         if point is not None:
-            manifest = Catalog(open_location(str(self.folder / "kept"))).read_epoch(point.epoch)
+            manifest = CheckpointCatalog(open_location(str(self.folder / "kept"))).read_epoch(
+                point.epoch
+            )
         assert manifest.aligned
         assert manifest.skips == (skips or {})
         found = counts(self.folder, self._plan, manifest)
@@ -91,22 +94,22 @@ def in_this_process(folder: Path) -> Iterator[RunningCounts]:
     """On the local fleet."""
     train = {"batch_size": 64, "shards": SHARDS, "standbys": 1, "workers": 2}
     plan = resolve(load_job(write_job(folder, rest_s=REST_S, train=train)))
-    said: list[str] = []
+    encoded: list[str] = []
     stop = threading.Event()
-    with LocalRun(plan, clock=SystemClock(), serve=True, say=said.append) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=True, notify=encoded.append) as run:
         run.start_servers()
         thread = threading.Thread(target=run.run, args=(stop,), kwargs={"hold": True})
         thread.start()
 
         def end() -> None:
             stop.set()
-            thread.join(PATIENCE_S)
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive()
 
         assert run.admin_address is not None
         try:
             with AdminClient(run.admin_address) as target:
-                yield RunningCounts(target, plan, folder, said, end, run.page_url or "")
+                yield RunningCounts(target, plan, folder, encoded, end, run.page_url or "")
         finally:
             end()
 
@@ -127,12 +130,12 @@ def on_a_cluster(folder: Path, cluster: Cluster) -> Iterator[RunningCounts]:
         admin={"listen": admin},
         cluster=spread,
     )
-    job = JobText.read(file, spread=Spread())
-    said: list[str] = []
+    job = JobText.read(file, spread=ProcessCounts())
+    encoded: list[str] = []
     stop = threading.Event()
     with (
         running(
-            job, cluster.address, wanted=ResumeSpec(), say=said.append, step=said.append
+            job, cluster.address, wanted=ResumeSpec(), notify=encoded.append, step=encoded.append
         ) as run,
         AdminClient(admin) as target,
     ):
@@ -141,5 +144,5 @@ def on_a_cluster(folder: Path, cluster: Cluster) -> Iterator[RunningCounts]:
         def end() -> None:
             assert run.finish().unsaved is None
 
-        [page_url] = [line.split()[-1] for line in said if line.startswith("status page: ")]
-        yield RunningCounts(target, job.plan(source=True), folder, said, end, page_url)
+        [page_url] = [line.split()[-1] for line in encoded if line.startswith("status page: ")]
+        yield RunningCounts(target, job.plan(source=True), folder, encoded, end, page_url)

@@ -10,7 +10,7 @@ pytest.importorskip("ray", reason="Ray is not installed")
 
 from tests.conditions import until
 from trilith.base.clock import SystemClock
-from trilith.cluster.fleet.ray.watch import Member, Watch
+from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -21,9 +21,9 @@ def test_a_coordinator_that_takes_over_misses_who_is_not_there_and_says_why() ->
     def make() -> ActorHandle:
         raise ValueError("ml-2 is gone, which has the job's streams")
 
-    watch = Watch(SystemClock(), lambda _: None)
-    events = Member("events", "job.events", make)
-    there = Member("worker-0", "job.worker-0", make, process="a")
+    watch = ActorWatcher(SystemClock(), lambda _: None)
+    events = WatchedActor("events", "job.events", make)
+    there = WatchedActor("worker-0", "job.worker-0", make, process="a")
     watch.add([events])
     watch.start()
     try:

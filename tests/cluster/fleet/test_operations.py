@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.cluster.fleet.counting import USER_SLOT, write_job
-from tests.cluster.fleet.running import PATIENCE_S, SHARDS, in_this_process, on_a_cluster
+from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, in_this_process, on_a_cluster
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 
@@ -91,13 +92,13 @@ def test_a_snapshot_has_all_shards_at_one_position(job: RunningCounts) -> None:
 
 
 def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
-    def told() -> dict[str, Any]:
-        with urllib.request.urlopen(f"{job.page_url}/status.json", timeout=PATIENCE_S) as answer:
-            found: dict[str, Any] = json.load(answer)
+    def reported() -> dict[str, Any]:
+        with urllib.request.urlopen(f"{job.page_url}/status.json", timeout=TIMEOUT_S) as respond:
+            found: dict[str, Any] = json.load(respond)
         return found
 
     def is_whole() -> bool:
-        page = told()
+        page = reported()
         ready = [replica["ready"] and replica["staleness_s"] for replica in page["replicas"]]
         learning = [worker["phase"] for worker in page["workers"]]
         return (
@@ -112,7 +113,7 @@ def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
     job.target.create_snapshot("told")
     job.until(
         "an operator's doing is told",
-        lambda: any("snapshot told" in one["text"] for one in told()["incidents"]),
+        lambda: any("snapshot told" in one["text"] for one in reported()["incidents"]),
     )
 
 
@@ -197,12 +198,12 @@ def test_a_job_goes_on_with_other_shards(job: RunningCounts) -> None:
         [replica] = job.target.status().replicas
         return len(replica.epochs)
 
-    told: set[str | None] = set()
+    reported: set[str | None] = set()
     has_ended = threading.Event()
 
     def look() -> None:
         while not has_ended.wait(0.05):
-            told.update(replica.last_error for replica in job.target.status().replicas)
+            reported.update(replica.last_error for replica in job.target.status().replicas)
 
     onlooker = threading.Thread(target=look)
     onlooker.start()
@@ -210,9 +211,9 @@ def test_a_job_goes_on_with_other_shards(job: RunningCounts) -> None:
         _reshard_and_back(job, served_by)
     finally:
         has_ended.set()
-        onlooker.join(PATIENCE_S)
+        onlooker.join(TIMEOUT_S)
     # Who leads is looked up, not told.
-    assert not [error for error in told if error and "NotLeadingError" in error]
+    assert not [error for error in reported if error and "NotLeadingError" in error]
 
 
 def _reshard_and_back(job: RunningCounts, served_by: Callable[[], int]) -> None:
@@ -239,7 +240,7 @@ def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_pa
     with pytest.raises(SpecError, match="behind the most recent served model"):
         job.target.promote("other", max_behind_s=0.0)
     [replica] = job.target.status().replicas
-    with PredictClient(replica.address, timeout_s=PATIENCE_S) as client:
+    with PredictClient(replica.address, timeout_s=TIMEOUT_S) as client:
         for name in ("other", "counts"):
             job.target.promote(name, max_behind_s=1e12)
             assert client.predict({"user_id": 1}, [{"item_id": 1}]).model == name
@@ -278,7 +279,7 @@ def test_status_tells_of_every_part(job: RunningCounts) -> None:
     )
 
 
-def test_what_cannot_be_is_refused(job: RunningCounts, request: pytest.FixtureRequest) -> None:
+def test_what_cannot_be_is_rejected(job: RunningCounts, request: pytest.FixtureRequest) -> None:
     target = job.target
     if request.node.callspec.params["shared_job"] == "ray":
         for dry_run in (True, False):

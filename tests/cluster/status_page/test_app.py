@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from tests.certificates import Authority
-from tests.cluster.status_page.made_up import half_an_hour
+from tests.cluster.status_page.synthetic import half_an_hour
 from trilith.base.clock import ManualClock
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import Tokens, TokenSource
@@ -53,10 +53,10 @@ def served(*, token: str | None = None, tls: Tls | None = None) -> Iterator[int]
 def get(port: int, path: str, **headers: str) -> tuple[int, str]:
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request("GET", path, headers=headers)
-    answer = connection.getresponse()
-    text = answer.read().decode()
+    respond = connection.getresponse()
+    text = respond.read().decode()
     connection.close()
-    return answer.status, text
+    return respond.status, text
 
 
 def test_the_course_comes_once_and_then_what_is_new() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.random import default_rng
 
-from tests.cluster.status_page.made_up import job_at
+from tests.cluster.status_page.synthetic import job_at
 from trilith.cluster.coordinator.reports import LEVELS, GuardStatus, Kind, Level, Problem
 from trilith.cluster.status_page.causes import CAUSES, in_order
 from trilith.cluster.status_page.health import problems_of
@@ -27,21 +27,21 @@ def test_each_problem_is_told_once_after_its_cause_and_with_it(
         Problem(level, f"{number}: {kind}", "a guess", kind)
         for number, (kind, level) in enumerate(found)
     ]
-    told = in_order(problems)
-    texts = [one.text for one in told]
+    reported = in_order(problems)
+    texts = [one.text for one in reported]
     assert len(set(texts)) == len(texts)
     # What is left out was wanted so.
     missing = {one.text: one.kind for one in problems if one.text not in texts}
     assert set(missing.values()) <= set(CAUSES)
-    for place, one in enumerate(told):
+    for place, one in enumerate(reported):
         if one.cause:
-            [cause] = [other for other in told if other.text == one.cause]
-            assert told.index(cause) < place
+            [cause] = [other for other in reported if other.text == one.cause]
+            assert reported.index(cause) < place
             assert LEVELS.index(cause.level) <= LEVELS.index(one.level)
             assert one.advice == ""
         else:
             assert one.advice == "a guess"
-    roots = [LEVELS.index(one.level) for one in told if not one.cause]
+    roots = [LEVELS.index(one.level) for one in reported if not one.cause]
     assert roots == sorted(roots)
 
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, Literal
 import pytest
 from numpy.random import default_rng
 
-from tests.cluster.status_page.made_up import half_an_hour, in_trouble, job_at
+from tests.cluster.status_page.synthetic import half_an_hour, in_trouble, job_at
 from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ingest.joiner.standing import JoinStanding
+from trilith.ingest.joiner.status import JoinState
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -82,11 +82,11 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
             "shard-0.1 is down: no answer for 3 s",
         ),
         (
-            lambda job: replace(job, joining=JoinStanding(fault="the disk is full")),
+            lambda job: replace(job, joining=JoinState(fault="the disk is full")),
             "Events are not being joined into examples: the disk is full",
         ),
         (
-            lambda job: replace(job, joining=JoinStanding(stalled_s=21.0)),
+            lambda job: replace(job, joining=JoinState(stalled_s=21.0)),
             "The joiner has produced no examples for 21 s",
         ),
         (
@@ -146,12 +146,12 @@ def test_a_window_may_be_off_by_luck() -> None:
 
 
 def test_requests_that_fail_are_told_of_and_those_that_are_wrong_are_not() -> None:
-    def asked(**by_code: int) -> JobSnapshot:
+    def requested(**by_code: int) -> JobSnapshot:
         return replace(WELL, lately=RequestCounts(by_code))
 
-    assert problems_of(asked(OK=500, INVALID_ARGUMENT=400)) == []
-    assert problems_of(asked(OK=3, INTERNAL=1)) == []  # too few to say
-    [problem] = problems_of(asked(OK=800, RESOURCE_EXHAUSTED=200))
+    assert problems_of(requested(OK=500, INVALID_ARGUMENT=400)) == []
+    assert problems_of(requested(OK=3, INTERNAL=1)) == []  # too few to say
+    [problem] = problems_of(requested(OK=800, RESOURCE_EXHAUSTED=200))
     assert problem.text == "20% of requests fail, most with RESOURCE_EXHAUSTED"
     assert "add more" in problem.advice
 
@@ -218,5 +218,5 @@ def test_a_promoted_model_whose_stream_is_quiet_is_no_trouble_whatever_its_age()
 def test_prometheus_is_told_of_whatever_the_page_calls_wrong() -> None:
     job = replace(WELL, lately=RequestCounts({"OK": 800, "RESOURCE_EXHAUSTED": 200}))
     families = {family.name: family for family in JobMetrics(lambda: job).collect()}
-    told = {one.labels["kind"] for one in families["trilith_job_problem"].samples}
-    assert told == {one.kind for one in problems_of(job)} == {"requests"}
+    reported = {one.labels["kind"] for one in families["trilith_job_problem"].samples}
+    assert reported == {one.kind for one in problems_of(job)} == {"requests"}

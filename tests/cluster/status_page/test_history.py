@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 from numpy.random import default_rng
 
-from tests.cluster.status_page.made_up import half_an_hour, job_at
-from trilith.cluster.status_page.history import EVERY_S, History
-from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts, together
+from tests.cluster.status_page.synthetic import half_an_hour, job_at
+from trilith.cluster.status_page.history import EVERY_S, StatusHistory
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts, sum_counts
 
 if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
@@ -25,26 +25,26 @@ def test_the_last_half_hour_is_kept_in_full_and_the_day_in_means() -> None:
     assert history.series(fine.at_s[-3]).at_s == fine.at_s[-2:]
 
 
-def answered(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
+def responded(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
     one = job.replicas[0]
     counts = replace(one.counts, requests=RequestCounts({"OK": calls}))
     return replace(job, replicas=[replace(one, process=process, counts=counts)])
 
 
 def test_a_replica_that_starts_again_counts_from_nothing() -> None:
-    history, dice = History(), default_rng(3)
+    history, dice = StatusHistory(), default_rng(3)
     for number, (process, calls) in enumerate([("a", 100), ("a", 160), ("b", 20), ("b", 50)]):
-        history.note(answered(job_at(EVERY_S * number, dice), process, calls))
+        history.record(responded(job_at(EVERY_S * number, dice), process, calls))
     assert history.lately.calls == 60 + 20 + 30
     assert history.latest.requests_per_s == pytest.approx(110 / (3 * EVERY_S))
 
 
 def test_what_was_answered_before_a_coordinator_took_over_is_not_of_now() -> None:
     """Replicas report to it one after another, some after its page has begun."""
-    history, job = History(), job_at(0.0, default_rng(3))
-    history.note(replace(job, replicas=[]))
+    history, job = StatusHistory(), job_at(0.0, default_rng(3))
+    history.record(replace(job, replicas=[]))
     for number, calls in enumerate([7_000_000, 7_000_040], 1):
-        history.note(answered(job_at(EVERY_S * number, default_rng(3)), "a", calls))
+        history.record(responded(job_at(EVERY_S * number, default_rng(3)), "a", calls))
     assert history.lately.calls == 40
 
 
@@ -54,7 +54,7 @@ def test_percentiles_are_read_off_the_buckets() -> None:
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
     for seconds in took_s:
         by_latency[next(i for i, bound in enumerate(LATENCY_BUCKETS_S) if seconds <= bound)] += 1
-    counts = together([RequestCounts({"OK": 1_000}, tuple(by_latency))])
+    counts = sum_counts([RequestCounts({"OK": 1_000}, tuple(by_latency))])
     assert counts.percentile_s(50) == pytest.approx(0.0055, rel=0.05)
     assert counts.percentile_s(99) == pytest.approx(0.0099, rel=0.05)
     assert RequestCounts().percentile_s(99) is None

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
-from tests.cluster.status_page.made_up import half_an_hour, in_trouble
+from tests.cluster.status_page.synthetic import half_an_hour, in_trouble
 from tests.conditions import until
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
@@ -22,18 +22,19 @@ from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.coordinator.reports import Operation
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.tools.demo.job import JOB_TEXT
 from trilith.tools.demo.run import SPEED
-from trilith.tools.demo.site import Site, Taste
+from trilith.tools.demo.site import ClickModel, Site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from playwright.sync_api import Browser
 
-    from trilith.cluster.status_page.history import History
+    from trilith.cluster.status_page.history import StatusHistory
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
@@ -41,30 +42,30 @@ pytestmark = pytest.mark.system
 
 __all__ = ["browser"]
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 @contextmanager
-def served(made_up: tuple[JobSnapshot, History, Incidents]) -> Iterator[str]:
+def served(synthetic: tuple[JobSnapshot, StatusHistory, Incidents]) -> Iterator[str]:
     """The URL of a made-up job's page."""
 
-    def told(after_s: float, coarse: bool) -> bytes:
-        return document(*made_up, after_s, coarse=coarse)
+    def reported(after_s: float, coarse: bool) -> bytes:
+        return document(*synthetic, after_s, coarse=coarse)
 
-    server = WebServer("127.0.0.1", 0, StatusApp(CollectorRegistry(), told, None))
+    server = WebServer("127.0.0.1", 0, StatusApp(CollectorRegistry(), reported, None))
     try:
         yield f"http://127.0.0.1:{server.port}/"
     finally:
         server.close()
 
 
-def test_what_is_under_way_says_what_it_waits_for(browser: Browser) -> None:
+def test_what_is_in_flight_says_what_it_waits_for(browser: Browser) -> None:
     job, history, incidents = half_an_hour()
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)
     job = replace(job, status=replace(job.status, operations=(waiting,)))
     with served((job, history, incidents)) as url, opened(browser, url, "light") as page:
-        told = "In progress for 40 s: reshard to 3, waiting for room for shard 2."
-        page.locator("#summary", has_text=told).wait_for()
+        reported = "In progress for 40 s: reshard to 3, waiting for room for shard 2."
+        page.locator("#summary", has_text=reported).wait_for()
 
 
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
@@ -92,18 +93,18 @@ def test_then_it_says_what_is_not(browser: Browser) -> None:
 
 def exported(url: str) -> set[str]:
     """The names of all samples at /metrics."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=PATIENCE_S) as answer:
-        families = text_string_to_metric_families(answer.read().decode())
+    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT_S) as respond:
+        families = text_string_to_metric_families(respond.read().decode())
         return {sample.name for family in families for sample in family.samples}
 
 
 def asked_for(url: str) -> set[str]:
     """The names of metrics in the dashboard for Grafana."""
-    with urllib.request.urlopen(f"{url}/grafana.json", timeout=PATIENCE_S) as answer:
-        panels = json.load(answer)["panels"]
-    asked = [target["expr"] for panel in panels for target in panel.get("targets", ())]
-    assert len(asked) > 30
-    return {name for one in asked for name in re.findall(r"trilith_\w+", one)}
+    with urllib.request.urlopen(f"{url}/grafana.json", timeout=TIMEOUT_S) as respond:
+        panels = json.load(respond)["panels"]
+    requested = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    assert len(requested) > 30
+    return {name for one in requested for name in re.findall(r"trilith_\w+", one)}
 
 
 @pytest.fixture(scope="module")
@@ -116,7 +117,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     clock = SystemClock()
     with Loop(plan) as loop:
         # Few visitors: all that a page tells of is there, and the browser has the processor.
-        site = Site(loop, clock, Taste(), seconds=PATIENCE_S, speed=SPEED, per_s=50.0)
+        site = Site(loop, clock, ClickModel(), seconds=TIMEOUT_S, speed=SPEED, per_s=50.0)
         site.start()
         try:
             url = loop.page_url
@@ -130,8 +131,8 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def test_a_running_job_exports_what_the_dashboard_asks_for(running: str) -> None:
     # There are samples of it only once something is quarantined.
-    asked = asked_for(running) - {"trilith_training_quarantined_total"}
-    until(lambda: asked <= exported(running), lambda: f"{asked - exported(running)}")
+    requested = asked_for(running) - {"trilith_training_quarantined_total"}
+    until(lambda: requested <= exported(running), lambda: f"{requested - exported(running)}")
 
 
 def test_the_page_of_a_running_job_is_live(running: str, browser: Browser) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.cluster.status_page.made_up import half_an_hour
+from tests.cluster.status_page.synthetic import half_an_hour
 from tests.cluster.status_page.week import (
     HOUR_S,
     MINUTE_S,
@@ -50,9 +50,9 @@ def test_a_stall_in_it_is_told_within_seconds_and_no_longer_than_it_lasts(
     of: str, within_s: int
 ) -> None:
     stall = Stall(NOON_S, NOON_S + 120, of)
-    told = [second for second, job in Week(stall).snapshots() if problems_of(job)]
-    assert told == list(range(told[0], stall.end_s))
-    assert told[0] <= stall.begin_s + within_s
+    reported = [second for second, job in Week(stall).snapshots() if problems_of(job)]
+    assert reported == list(range(reported[0], stall.end_s))
+    assert reported[0] <= stall.begin_s + within_s
 
 
 def test_rules_ask_for_what_a_job_exports() -> None:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from numpy.random import default_rng
 
-from tests.cluster.status_page.made_up import BEGAN_US, WORKERS, job_at
+from tests.cluster.status_page.synthetic import BEGAN_US, WORKERS, job_at
 from trilith.base.clock import ManualClock
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.ingest.joiner.standing import JoinWatch
+from trilith.ingest.joiner.status import JoinWatch
 from trilith.worker.heartbeat_thread import heartbeat_of
 from trilith.worker.stages import Stages
 
@@ -81,14 +81,14 @@ class Week:
             self._counts.impressions, max(0, watermark_s - _WINDOW_S) // _EVENT_EVERY_S
         )
         if not (hangs and stall is not None and stall.of == "joiner"):
-            self._joining.note(self._counts, watermark_s * 1_000_000)
+            self._joining.record(self._counts, watermark_s * 1_000_000)
 
     def _snapshot(self, job: JobSnapshot) -> JobSnapshot:
         workers = [
             heartbeat_of(replace(one, phase="learning"), stages, one.examples_per_s, None)
             for one, stages in zip(job.workers, self._stages, strict=True)
         ]
-        return replace(job, workers=workers, joined=self._counts, joining=self._joining.standing)
+        return replace(job, workers=workers, joined=self._counts, joining=self._joining.state)
 
 
 def is_day(second: int) -> bool:

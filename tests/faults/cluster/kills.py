@@ -85,14 +85,14 @@ class Killer:
         self.world.wait("all is well after it", self.world.is_well)
         self.recovered_s[str(blow)].append(seconds)
         self.oldest_s[str(blow)] = max(self.world.load.oldest_s, self.oldest_s.get(str(blow), 0.0))
-        print(f"{blow}: {seconds:.2f} s; {self.world.load.answered} predictions")
+        print(f"{blow}: {seconds:.2f} s; {self.world.load.responded} predictions")
         return seconds
 
     def _strike(self, kind: Kind) -> float:
         return {
             "shard": self._kill_leader,
             "standby": self._kill_standby,
-            "seats": self._kill_seats,
+            "seats": self._kill_instances,
             "both": self._kill_leader_and_coordinator,
             "worker": self._kill_worker,
             "replica": self._kill_replica,
@@ -108,9 +108,9 @@ class Killer:
         self._end(pid)
         world.pass_time(seconds)
         wake(pid)
-        answered = world.load.answered
+        responded = world.load.responded
         learned_s = world.wait_learning()
-        return learned_s + world.wait("serving goes on", lambda: world.load.answered > answered)
+        return learned_s + world.wait("serving goes on", lambda: world.load.responded > responded)
 
     def _one_of(self, kind: Kind) -> str:
         """The name of any member of a kind."""
@@ -119,7 +119,7 @@ class Killer:
             shard = int(self.rng.integers(SHARDS))
             leader = self.world.seen(partial(sight.leader, shard))
             assert leader is not None
-            others = [seat for seat in sight.seats(shard) if seat != leader[0]]
+            others = [instance for instance in sight.instances(shard) if instance != leader[0]]
             return leader[0] if kind == "shard" else others[0]
         if kind == "worker":
             return f"worker-{self.rng.integers(WORKERS)}"
@@ -142,13 +142,13 @@ class Killer:
         self._kill_process("coordinator")
         return self._kill_servers(shard, [leader[1]])
 
-    def _kill_seats(self) -> float:
+    def _kill_instances(self) -> float:
         """Until what was restored from the store learns."""
         sight, shard = self.world.sight, int(self.rng.integers(SHARDS))
 
         def servers() -> list[ShardServerStatus]:
             found = [*sight.servers(shard).values()]
-            return found if len(found) == len(sight.seats(shard)) else []
+            return found if len(found) == len(sight.instances(shard)) else []
 
         return self._kill_servers(shard, self.world.seen(servers))
 
@@ -205,7 +205,7 @@ class Killer:
         assert before is not None
         began_s = world.clock.monotonic_s()
         self._kill_process("coordinator")
-        learned, answered = world.seen(world.sight.positions), world.load.answered
+        learned, responded = world.seen(world.sight.positions), world.load.responded
 
         def answers() -> bool:
             now = world.status()
@@ -230,7 +230,7 @@ class Killer:
 
         # A new coordinator may answer before the next batch or prediction is due.
         world.wait("training goes on", trains)
-        world.wait("serving goes on", lambda: world.load.answered > answered)
+        world.wait("serving goes on", lambda: world.load.responded > responded)
         return seconds
 
     def _lose_machine(self) -> float:

@@ -27,7 +27,7 @@ class Load:
     """
 
     targets: Callable[[], Sequence[str]]
-    answered: int = 0
+    responded: int = 0
     errors: list[str] = field(default_factory=list)
     slowest_s: float = 0.0
     oldest_s: float = 0.0
@@ -76,6 +76,6 @@ class Load:
                 self.slowest_s = max(self.slowest_s, took_s)
                 self.oldest_s = max(self.oldest_s, age_s)
                 if error is None:
-                    self.answered += 1
+                    self.responded += 1
                 else:
                     self.errors.append(f"after {took_s:.2f} s: {error}")

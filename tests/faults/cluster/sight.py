@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.faults.cluster.counting import JOB, REPLICAS, SHARDS, WORKERS
 from trilith.base.clock import SystemClock
-from trilith.cluster.fleet.ray.names import NAMESPACE, member_name, seat_name
+from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # Whoever is there answers sooner as a rule; and is asked again.
-_ANSWER_S = 0.4
+_CALL_TIMEOUT_S = 0.4
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +41,12 @@ class Sight:
     def members(self, names: Sequence[str] | None = None) -> dict[str, Member]:
         """Who answers, by name: all of the job, or these."""
         handles = {name: self._handle(name) for name in names or self.names}
-        asked = {
+        requested = {
             name: handle.__ray_call__.remote(_whereabouts)
             for name, handle in handles.items()
             if handle is not None
         }
-        return {name: Member(name, *found) for name, found in self._collected(asked).items()}
+        return {name: Member(name, *found) for name, found in self._collected(requested).items()}
 
     def everybody(self) -> dict[str, Member]:
         """All of the job; nobody where one does not answer."""
@@ -56,18 +56,18 @@ class Sight:
     @property
     def names(self) -> list[str]:
         """Of all members."""
-        seats = [seat for shard in range(SHARDS) for seat in self.seats(shard)]
+        instances = [instance for shard in range(SHARDS) for instance in self.instances(shard)]
         workers = [f"worker-{number}" for number in range(WORKERS)]
         replicas = [f"replica-{number}" for number in range(REPLICAS)]
-        return ["coordinator", *seats, *workers, *replicas]
+        return ["coordinator", *instances, *workers, *replicas]
 
-    def seats(self, shard: int) -> list[str]:
+    def instances(self, shard: int) -> list[str]:
         """The names of those that may lead a shard."""
-        return [seat_name(shard, seat) for seat in range(1 + self._standbys)]
+        return [instance_name(shard, instance) for instance in range(1 + self._standbys)]
 
     def servers(self, shard: int) -> dict[str, ShardServerStatus]:
         """What the processes of a shard say of themselves."""
-        return self._hello(self.seats(shard))
+        return self._hello(self.instances(shard))
 
     def replicas(self) -> dict[str, ReplicaHeartbeat]:
         """What the replicas say."""
@@ -89,7 +89,7 @@ class Sight:
 
     def successor(self, shard: int, before: Collection[str]) -> ShardServerStatus | None:
         """What leads a shard and is none of these processes; waits for nobody else."""
-        for _, server in self._answers(self._greetings(self.seats(shard))):
+        for _, server in self._answers(self._greetings(self.instances(shard))):
             if server.role == "leading" and server.process not in before:
                 found: ShardServerStatus = server
                 return found
@@ -105,8 +105,8 @@ class Sight:
         handle = self._handle("coordinator")
         if handle is None:
             return {}
-        asked = {"coordinator": handle.__ray_call__.remote(_owned)}
-        owned: dict[str, int] = self._collected(asked).get("coordinator") or {}
+        requested = {"coordinator": handle.__ray_call__.remote(_owned)}
+        owned: dict[str, int] = self._collected(requested).get("coordinator") or {}
         return owned
 
     def are_ready(self, before: Mapping[str, ReplicaHeartbeat | None]) -> bool:
@@ -126,16 +126,16 @@ class Sight:
             name: handle.hello.remote() for name, handle in handles.items() if handle is not None
         }
 
-    def _collected(self, asked: Mapping[str, Any]) -> dict[str, Any]:
-        return dict(self._answers(asked))
+    def _collected(self, requested: Mapping[str, Any]) -> dict[str, Any]:
+        return dict(self._answers(requested))
 
-    def _answers(self, asked: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    def _answers(self, requested: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         """As they come; whoever says nothing in time is left out."""
         import ray
         from ray.exceptions import RayError
 
-        names = {ref: name for name, ref in asked.items()}
-        until_s = self._clock.monotonic_s() + _ANSWER_S
+        names = {ref: name for name, ref in requested.items()}
+        until_s = self._clock.monotonic_s() + _CALL_TIMEOUT_S
         while names:
             left_s = max(until_s - self._clock.monotonic_s(), 0.0)
             done, _ = ray.wait([*names], num_returns=1, timeout=left_s)

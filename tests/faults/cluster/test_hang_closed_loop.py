@@ -24,7 +24,7 @@ from tests.seeds import seed_of
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 
@@ -63,10 +63,10 @@ class Visitors:
         while not self._stop.wait(PAUSE_S):
             items = self._rng.sample(range(1, 9), 4)
             try:
-                answer = self._predict.predict(
+                respond = self._predict.predict(
                     {"user_id": self._rng.randrange(50)}, [{"item_id": item} for item in items]
                 )
-                action = {"request_id": answer.request_id, "item": items[0], "action": "click"}
+                action = {"request_id": respond.request_id, "item": items[0], "action": "click"}
                 self._events.append("actions", {**action, "event_ts_us": time.time_ns() // 1_000})
             except Exception as error:  # noqa: BLE001  # told by the test
                 self.errors.append(error)
@@ -98,11 +98,11 @@ def test_no_hang_changes_what_is_learned_from_visitors(
         },
         admin={"listen": "127.0.0.1:0"},
     )
-    job = JobText.read(file, spread=Spread(), serve=True)
+    job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []
     seconds: list[float] = []
     with running(
-        job, cluster.address, wanted=ResumeSpec(), say=said.append, step=said.append
+        job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
         is_over = threading.Event()
         follower = threading.Thread(

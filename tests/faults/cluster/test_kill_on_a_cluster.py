@@ -80,7 +80,7 @@ def test_nothing_is_lost_and_nobody_gets_an_error(
             print(f"weights were at most so old: {killer.oldest_s}")
         world.finish()
         assert world.load.errors == []
-        assert world.load.answered > 0
+        assert world.load.responded > 0
     manifest = newest(tmp_path)
     [positions] = {tuple(sorted(chain.positions.items())) for chain in manifest.shards}
     plan = world.job.plan(source=True)
@@ -88,7 +88,7 @@ def test_nothing_is_lost_and_nobody_gets_an_error(
     assert counts(tmp_path, plan, manifest) == stream.up_to(dict(positions))
     assert counted(tmp_path, plan, manifest) == stream.of_items(dict(positions))
     record_property("blows", len(order))
-    record_property("predictions", world.load.answered)
+    record_property("predictions", world.load.responded)
     if ALL:
         alone = [str(Blow(kind, "hangs")) for kind in HUNG]
         assert max(killer.oldest_s.get(name, 0.0) for name in alone) <= OLDEST_S, killer.oldest_s

@@ -26,7 +26,7 @@ from tests.faults.closed_loop import records
 from tests.faults.cluster.hosts import Host, why_unavailable
 from tests.faults.cluster.visitors import ITEMS
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -296,7 +296,7 @@ def test_serving_outlives_the_coordinator_the_head_and_a_host(
     assert [one for one in unsent if abs(one["at_s"] - cut_s) > UNSENT_S] == []
     # The model counts what it trains on.
     monkeypatch.setenv("TOKEN", site.token)
-    plan = JobText.read(site.file, spread=Spread(), serve=True).plan(source=True)
+    plan = JobText.read(site.file, spread=ProcessCounts(), serve=True).plan(source=True)
     manifest = newest(site.folder)
     assert trained(manifest) == examples.total()
     assert counts(site.folder, plan, manifest) == Occurrences(plan).up_to(manifest.positions)

@@ -30,7 +30,8 @@ from tests.web import DEADLINE_S, Web
 from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.fleet.ray.connect import connected
 from trilith.cluster.fleet.ray.internals import begun_actors
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 
 __all__ = ["start"]
@@ -56,8 +57,8 @@ class Finders(Callers):
         self._threads.append(threading.Thread(target=self._run, args=(self._by_admin,)))
 
     def wait_answered(self) -> None:
-        before = len(self.answered)
-        until(lambda: len(self.answered) > before + 50 or self.failures, "calls are answered")
+        before = len(self.responded)
+        until(lambda: len(self.responded) > before + 50 or self.failures, "calls are answered")
         assert self.failures == []
 
     def wait_learning(self) -> None:
@@ -77,8 +78,8 @@ class Finders(Callers):
 
         def visit(request_id: str) -> int:
             with ExitStack() as stack:
-                asked = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
-                return self._poster(stack)("/v1/predict", asked)["newest_event_ts_us"]
+                requested = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
+                return self._poster(stack)("/v1/predict", requested)["newest_event_ts_us"]
 
         return visit
 
@@ -121,13 +122,13 @@ def replicas() -> dict[str, str]:
 
 def assert_nothing_is_left() -> None:
     from trilith.cluster.fleet.ray.actors import names_of
-    from trilith.cluster.fleet.ray.placement import rooms_held
+    from trilith.cluster.fleet.ray.placement import groups_held
 
-    assert (names_of("counts"), rooms_held("counts")) == ([], [])
+    assert (names_of("counts"), groups_held("counts")) == ([], [])
 
 
 def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) -> None:
-    from trilith.cluster.fleet.ray.placement import replica_rooms
+    from trilith.cluster.fleet.ray.placement import replica_groups
 
     def write(replicas: int, batch_size: int):
         return write_job(
@@ -155,7 +156,7 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) ->
     assert sorted(machines) == ["counts.replica-0", "counts.replica-1"]
     with Finders(ports) as callers:
         callers.wait_learning()
-        began_s, before = time.monotonic(), len(callers.answered)
+        began_s, before = time.monotonic(), len(callers.responded)
         for run, wanted in enumerate((2, 3, 1), 1):
             os.kill(old.pid, signal.SIGHUP)
             old.wait_for("SIGHUP")
@@ -173,10 +174,10 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) ->
                     == machines[f"counts.replica-{number}"]
                 )
             old = new
-        per_s = (len(callers.answered) - before) / (time.monotonic() - began_s)
+        per_s = (len(callers.responded) - before) / (time.monotonic() - began_s)
     assert callers.failures == []
-    assert list(replica_rooms("counts")) == ["counts.replicas"]
-    once, events = Counter(callers.answered), tmp_path / "events"
+    assert list(replica_groups("counts")) == ["counts.replicas"]
+    once, events = Counter(callers.responded), tmp_path / "events"
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(once), "all is learned")
     assert old.end(signal.SIGTERM)[0] == 0
     assert_nothing_is_left()
@@ -221,10 +222,10 @@ def fail_to_replace(serve, write) -> None:
     write()
 
 
-def test_what_cannot_take_over_is_refused_before_anything_is_stopped(serve, write, ports) -> None:
-    from trilith.cluster.fleet.ray.replacing import alone
+def test_what_cannot_take_over_is_rejected_before_anything_is_stopped(serve, write, ports) -> None:
+    from trilith.cluster.fleet.ray.replacing import replacement_lock
 
-    def refused(code: int, why: str, *options: str) -> None:
+    def rejected(code: int, why: str, *options: str) -> None:
         found, _, said = serve(*options).end()
         assert (found, why in said) == (code, True), said
         assert "--replace" not in options or "no process of counts was stopped" in said
@@ -234,20 +235,20 @@ def test_what_cannot_take_over_is_refused_before_anything_is_stopped(serve, writ
     old = begun(serve(), ports)
     actors = dict(begun_actors())
     write(train={"batch_size": 32})
-    refused(1, "replace it with zero downtime (trilith serve --replace)")
+    rejected(1, "replace it with zero downtime (trilith serve --replace)")
     write(source={"format": "csv", "path": "nowhere.csv"}, label={"column": "click"})
-    refused(3, "nowhere.csv", "--replace")
+    rejected(3, "nowhere.csv", "--replace")
     write(model={"kind": "fm", "dim": 4})
-    refused(2, "--reset", "--replace")
+    rejected(2, "--reset", "--replace")
     write(cluster={"replicas": 4, "resources": NEEDS})
-    refused(1, "there are no resources for more replicas: 2 × 2.1 CPU", "--replace")
+    rejected(1, "there are no resources for more replicas: 2 × 2.1 CPU", "--replace")
     write(serve={"listen": ports["grpc"], "processes": 2})
-    refused(1, "either run sets serve.processes", "--replace")
+    rejected(1, "either run sets serve.processes", "--replace")
     write()
-    refused(1, "the new run has none", "--replace", "--replicas", "0")
-    with alone("counts"):
-        refused(1, "another command is replacing it", "--replace")
-        refused(1, "another command is replacing it")
+    rejected(1, "the new run has none", "--replace", "--replicas", "0")
+    with replacement_lock("counts"):
+        rejected(1, "another command is replacing it", "--replace")
+        rejected(1, "another command is replacing it")
     assert old.end(signal.SIGTERM)[0] == 0
     assert_nothing_is_left()
 

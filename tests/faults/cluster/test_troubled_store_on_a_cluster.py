@@ -30,8 +30,8 @@ TIMES, LONGEST_S = 5, 60.0
 URL = f"s3://{BUCKET}/cluster"
 
 
-def _has_answered(world: World, more_than: int) -> bool:
-    return world.load.answered > more_than
+def _has_responded(world: World, more_than: int) -> bool:
+    return world.load.responded > more_than
 
 
 @pytest.mark.system
@@ -51,9 +51,9 @@ def test_a_cluster_goes_on_while_its_store_is_in_trouble(
             for mood in TROUBLES * TIMES:
                 print(mood)
                 store.be(mood)
-                answered = world.load.answered
+                responded = world.load.responded
                 world.wait_learning()
-                world.wait("serving goes on", partial(_has_answered, world, answered))
+                world.wait("serving goes on", partial(_has_responded, world, responded))
                 # A leader that has a standby is replaced meanwhile; both of them, once the store is well.
                 end = threading.Timer(LONGEST_S ** rng.uniform(), store.be, ("well",))
                 end.start()

@@ -16,7 +16,7 @@ from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
@@ -33,12 +33,12 @@ T = TypeVar("T")
 # Of a push that was on its way at a kill: so many more positions are no sign of recovery.
 IN_FLIGHT = 3 * BATCH
 # For everything that must happen; on a machine with much else to do, it takes its time.
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 # Kernels may have to be compiled, in all processes at once.
 _FIRST_S = 400.0
 # Each look asks processes that have better things to do.
-_LOOK_S = 0.1
-_ANSWER_S = 1.0
+_POLL_S = 0.1
+_CALL_TIMEOUT_S = 1.0
 
 
 class World:
@@ -54,7 +54,7 @@ class World:
         self._resources = ExitStack()
         self._admin_address = f"127.0.0.1:{free_port()}"
         file = write_job(folder, self._admin_address, standbys=standbys, store=store)
-        self.job = JobText.read(file, spread=Spread())
+        self.job = JobText.read(file, spread=ProcessCounts())
         self._driver_error: BaseException | None = None
         self._has_left = threading.Event()
         self._driver = threading.Thread(target=self._drive, daemon=True)
@@ -74,13 +74,15 @@ class World:
                     self.job,
                     self._cluster.address,
                     wanted=ResumeSpec(),
-                    say=self.said.append,
+                    notify=self.said.append,
                     step=self.said.append,
                 )
             )
             self._driver.start()
             stack.callback(self._leave)
-            self._admin = stack.enter_context(AdminClient(self._admin_address, timeout_s=_ANSWER_S))
+            self._admin = stack.enter_context(
+                AdminClient(self._admin_address, timeout_s=_CALL_TIMEOUT_S)
+            )
             self.wait("all are well for the first time", self.is_well, _FIRST_S)
             self.load = stack.enter_context(Load(from_admin(self._admin_address)))
             self._resources = stack.pop_all()
@@ -131,21 +133,21 @@ class World:
             return f"partitions are owned so: {owned}"
         return None
 
-    def wait(self, what: str, holds: Callable[[], object], patience_s: float = PATIENCE_S) -> float:
+    def wait(self, what: str, holds: Callable[[], object], timeout_s: float = TIMEOUT_S) -> float:
         """Until something holds; how long that took. Raises TimeoutError where it takes too long."""
         began_s = self.clock.monotonic_s()
         while not holds():
             waited_s = self.clock.monotonic_s() - began_s
             if self._driver_error is not None:
                 raise self._driver_error
-            if waited_s > patience_s:
-                told = "\n  ".join(self.said[-20:])
+            if waited_s > timeout_s:
+                reported = "\n  ".join(self.said[-20:])
                 raise TimeoutError(
-                    f"{what}: not within {patience_s:g} s ({self.ailment or 'all else is well'}); "
+                    f"{what}: not within {timeout_s:g} s ({self.ailment or 'all else is well'}); "
                     f"{self.machines.missing()} machine(s) missing, without room: "
-                    f"{self.machines.without_room()}; said last:\n  {told}"
+                    f"{self.machines.without_room()}; said last:\n  {reported}"
                 )
-            self._pause.wait(_LOOK_S)
+            self._pause.wait(_POLL_S)
         return self.clock.monotonic_s() - began_s
 
     def seen(self, look: Callable[[], T]) -> T:
@@ -180,12 +182,12 @@ class World:
 
     def _leave(self) -> None:
         self._has_left.set()
-        self._driver.join(PATIENCE_S)
+        self._driver.join(TIMEOUT_S)
 
     def _drive(self) -> None:
         """As `trilith train` does."""
         try:
-            glance = self._run.follow(self._has_left, lambda _: None, hold=True)
-            self._driver_error = None if glance is None else glance.failure
+            poll = self._run.follow(self._has_left, lambda _: None, hold=True)
+            self._driver_error = None if poll is None else poll.failure
         except BaseException as error:  # noqa: BLE001  # raised by whoever waits
             self._driver_error = error

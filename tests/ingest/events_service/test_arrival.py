@@ -17,7 +17,7 @@ from trilith.ingest.events_service.payload import read_records
 from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.sources.log_source import LogSource
 from trilith.model.event_time import EventTimeSpec
-from trilith.model.features.rows import Rows
+from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,7 @@ TIME = EventTimeSpec("event_ts_us", "us")
 
 def times(records: pa.RecordBatch) -> list[int]:
     """As a job reads them that learns from the stream."""
-    rows = Rows(records, np.empty(0, np.int64))
+    rows = InputRows(records, np.empty(0, np.int64))
     found: list[int] = TIME.extract(rows).tolist()
     assert not rows.rejections
     return found

@@ -65,7 +65,7 @@ def same_view(rows: int) -> Any:
         ),
     ],
 )
-def test_a_small_stream_that_stands_for_gigabytes_is_refused(
+def test_a_small_stream_that_stands_for_gigabytes_is_rejected(
     column: Any, compression: str | None, message: str
 ) -> None:
     data = stream(batch_of(pa.array(column)), compression)
@@ -100,7 +100,7 @@ WHOLE = tuple(
     data=st.sampled_from(WHOLE),
     changes=st.lists(st.tuples(st.integers(0, 2_000), st.integers(0, 255)), min_size=1, max_size=4),
 )
-def test_a_changed_stream_is_read_or_refused(data: bytes, changes: list[tuple[int, int]]) -> None:
+def test_a_changed_stream_is_read_or_rejected(data: bytes, changes: list[tuple[int, int]]) -> None:
     changed = bytearray(data)
     for at, byte in changes:
         changed[at % len(changed)] = byte

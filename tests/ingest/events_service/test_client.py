@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from tests.ingest.log.logs import numbered, read
-from tests.ports import free_port, refusing
+from tests.ports import free_port, rejecting
 from trilith.ingest.errors import AppendError, RecordsError, SinkError, StreamNameError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.sender import SenderSettings
@@ -77,11 +77,11 @@ def test_an_answer_that_is_lost_doubles_nothing(
     real, calls = EventsService._append, [0]
 
     def forgetful(self: EventsService, request: Any) -> Any:
-        answer = real(self, request)
+        respond = real(self, request)
         calls[0] += 1
         if calls[0] % 3:
             raise SinkError("the answer is lost")
-        return answer
+        return respond
 
     monkeypatch.setattr(EventsService, "_append", forgetful)
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
@@ -100,9 +100,9 @@ def test_what_is_given_up_is_told_once_and_the_next_is_sent(tmp_path: Path) -> N
     client.append("clicks", [{"n": 0}, {"n": 1}])
     with pytest.raises(
         AppendError, match=r"2 records for stream clicks .*service is unreachable"
-    ) as told:
+    ) as reported:
         client.flush(60.0)
-    assert told.value.records == 2
+    assert reported.value.records == 2
     settings.timeout_s = 60.0
     with EventsServer(tmp_path, address), client:
         client.append("clicks", {"n": 2})
@@ -120,7 +120,7 @@ def test_a_request_beyond_the_services_limit_is_not_tried_for_ever(tmp_path: Pat
 
 def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None:
     settings = SenderSettings(max_waiting=10, timeout_s=0.2)
-    client = EventsClient(refusing(), settings=settings)
+    client = EventsClient(rejecting(), settings=settings)
     for n in range(10):
         client.append("clicks", {"n": n})
     with pytest.raises(AppendError, match=r"queue stayed full|service is unreachable"):
@@ -139,20 +139,20 @@ def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None
         ({}, "a record has no fields"),
     ],
 )
-def test_a_value_that_no_record_has_is_refused_at_once(record: Any, message: str) -> None:
-    with EventsClient(refusing()) as client, pytest.raises(RecordsError, match=message):
+def test_a_value_that_no_record_has_is_rejected_at_once(record: Any, message: str) -> None:
+    with EventsClient(rejecting()) as client, pytest.raises(RecordsError, match=message):
         client.append("clicks", record)
 
 
 def test_whether_a_service_is_there_can_be_asked(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
         assert client.answers(60.0)
-    with EventsClient(refusing()) as client:
+    with EventsClient(rejecting()) as client:
         assert not client.answers(0.01)
 
 
 def test_a_wrong_name_and_a_closed_client_are_errors() -> None:
-    client = EventsClient(refusing())
+    client = EventsClient(rejecting())
     with pytest.raises(StreamNameError):
         client.append("../x", {"n": 1})
     client.close()

@@ -71,7 +71,7 @@ def test_a_service_that_hangs_for_two_minutes_costs_no_record(
     sender.end()
 
 
-class Refusal(NoAnswer):
+class Rejection(NoAnswer):
     def code(self) -> grpc.StatusCode:
         return grpc.StatusCode.INVALID_ARGUMENT
 
@@ -81,23 +81,23 @@ class Service:
 
     def __init__(self, max_batch: int = 100) -> None:
         self.taken: list[list[int]] = []
-        self._asked, self._open = threading.Event(), threading.Event()
+        self._requested, self._open = threading.Event(), threading.Event()
         settings = SenderSettings(max_batch=max_batch)
         self._sender = Sender("clicks", self._send, settings, ManualClock(), lambda: "one")
 
     def _send(self, request: AppendRequest, _within_s: float) -> AppendResponse:
-        self._asked.set()
+        self._requested.set()
         self._open.wait()
         numbers = pa.ipc.open_stream(request.arrow).read_all().column(0).to_pylist()
         if 13 in numbers:
-            raise Refusal
+            raise Rejection
         self.taken.append(numbers)
         return AppendResponse()
 
     def append(self, *batches: dict[str, list[int]]) -> None:
         """These, while a first request is under way."""
         self._sender.put([pa.record_batch({"n": [0]})])
-        assert self._asked.wait(30)
+        assert self._requested.wait(30)
         self._sender.put([pa.record_batch(columns) for columns in batches])
         self._open.set()
         try:
@@ -112,7 +112,7 @@ def test_batches_that_wait_go_in_one_request_as_far_as_their_columns_are_the_sam
     assert service.taken == [[0], [1, 2, 3], [4], [5, 6]]
 
 
-def test_a_batch_that_is_refused_costs_none_that_went_with_it() -> None:
+def test_a_batch_that_is_rejected_costs_none_that_went_with_it() -> None:
     service = Service()
     with pytest.raises(AppendError, match=r"\b2 records"):
         service.append({"n": [1]}, {"n": [12, 13]}, {"n": [3]})

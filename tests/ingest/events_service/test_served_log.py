@@ -176,9 +176,9 @@ def test_readers_leave_room_for_appends_and_are_limited(tmp_path: Path) -> None:
             request = pb.ReadRequest(stream="clicks", identity=identity)
             stalled = stub.Read(request, timeout=DEADLINE_S)
             next(stalled)
-            refused = stub.Read(request, timeout=DEADLINE_S)
+            rejected = stub.Read(request, timeout=DEADLINE_S)
             with pytest.raises(grpc.RpcError) as caught:
-                next(refused)
+                next(rejected)
             call: Any = caught.value
             assert call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             append = pb.AppendRequest(stream="others", json_lines=b'{"n": 1}')

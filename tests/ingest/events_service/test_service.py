@@ -55,13 +55,13 @@ def calling(server: EventsServer) -> Iterator[Any]:
 
 def send(server: EventsServer, **fields: Any) -> pb.AppendResponse:
     with calling(server) as append:
-        answer: pb.AppendResponse = append(
+        respond: pb.AppendResponse = append(
             pb.AppendRequest(**{"stream": "clicks", **fields}), timeout=DEADLINE_S
         )
-        return answer
+        return respond
 
 
-def refusal(server: EventsServer, **fields: Any) -> tuple[grpc.StatusCode, str]:
+def rejection(server: EventsServer, **fields: Any) -> tuple[grpc.StatusCode, str]:
     with pytest.raises(grpc.RpcError) as caught:
         send(server, **fields)
     call: Any = caught.value
@@ -106,8 +106,8 @@ def test_records_mean_the_same_whatever_carries_them(server: EventsServer, tmp_p
 
 def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_path: Path) -> None:
     for n, is_repeated in ((1, False), (1, True), (2, False), (1, True)):
-        answer = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
-        assert answer.is_repeated == is_repeated
+        respond = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
+        assert respond.is_repeated == is_repeated
     assert read(tmp_path / "clicks") == [1, 2]
 
 
@@ -141,17 +141,17 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("message", WRONG)
-def test_a_wrong_request_is_refused_with_the_field_and_leaves_nothing(
+def test_a_wrong_request_is_rejected_with_the_field_and_leaves_nothing(
     server: EventsServer, tmp_path: Path, message: str
 ) -> None:
-    code, details = refusal(server, **WRONG[message])
+    code, details = rejection(server, **WRONG[message])
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert pytest.raises(AssertionError, match=message).matches(AssertionError(details)), details
     assert send(server, json_lines=b'{"n": 1}').records == 1
     assert read(tmp_path / "clicks") == [1]
 
 
-def test_a_wrong_consumer_is_refused_and_one_may_call_from_many_threads(
+def test_a_wrong_consumer_is_rejected_and_one_may_call_from_many_threads(
     server: EventsServer, tmp_path: Path
 ) -> None:
     send(server, json_lines=b'{"a": 1}')
@@ -175,8 +175,8 @@ def test_a_wrong_consumer_is_refused_and_one_may_call_from_many_threads(
             thread.join()
         assert not failed
         keep("../job")
-    refused: Any = failed[0]
-    assert refused.code() is grpc.StatusCode.INVALID_ARGUMENT
+    rejected: Any = failed[0]
+    assert rejected.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert [path.name for path in (tmp_path / "clicks" / "consumers").iterdir()] == ["job"]
 
 
@@ -188,17 +188,17 @@ def test_a_reader_gets_each_column_once_and_may_ask_for_so_many(server: EventsSe
 
         def first(columns: list[str]) -> pb.ReadResponse:
             wanted = pb.ReadRequest(stream="clicks", identity=log.identity, columns=columns)
-            answer: pb.ReadResponse = next(stub.Read(wanted, timeout=DEADLINE_S))
-            return answer
+            respond: pb.ReadResponse = next(stub.Read(wanted, timeout=DEADLINE_S))
+            return respond
 
         found: Any = pa.ipc.open_stream(first(["user", "none", "user"]).arrow).read_next_batch()
         assert found.to_pylist() == [{"user": 7, "none": None}]
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             first([str(i) for i in range(10_001)])
-        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-def test_random_bytes_are_refused(server: EventsServer) -> None:
+def test_random_bytes_are_rejected(server: EventsServer) -> None:
     good = arrow(numbered(0, 50))
     for at in range(0, len(good), 37):
         damaged = bytearray(good)
@@ -211,7 +211,7 @@ def test_random_bytes_are_refused(server: EventsServer) -> None:
                 assert call.code() is grpc.StatusCode.INVALID_ARGUMENT, call.details()
 
 
-def test_overload_is_refused_with_a_time_to_retry(
+def test_overload_is_rejected_with_a_time_to_retry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entered, leave = threading.Event(), threading.Event()
@@ -249,7 +249,7 @@ def test_a_full_disk_is_a_reason_to_retry_later(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fdatasync", full)
-    code, details = refusal(server, json_lines=b'{"n": 2}')
+    code, details = rejection(server, json_lines=b'{"n": 2}')
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert "free some disk space" in details
     monkeypatch.setattr(os, "fdatasync", real)
@@ -259,7 +259,7 @@ def test_a_full_disk_is_a_reason_to_retry_later(
 
 def test_a_stream_of_another_process_is_unavailable(server: EventsServer, tmp_path: Path) -> None:
     with LogWriter(tmp_path / "clicks", ManualClock()):
-        code, details = refusal(server, json_lines=b'{"n": 1}')
+        code, details = rejection(server, json_lines=b'{"n": 1}')
         assert code is grpc.StatusCode.UNAVAILABLE
         assert "is already being written by" in details
 
@@ -279,12 +279,12 @@ def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
                 append(
                     pb.AppendRequest(stream="clicks", json_lines=b'{"n": 2}'), timeout=DEADLINE_S
                 )
-    refused: Any = caught.value
-    assert refused.code() is grpc.StatusCode.UNAUTHENTICATED
+    rejected: Any = caught.value
+    assert rejected.code() is grpc.StatusCode.UNAUTHENTICATED
     assert read(tmp_path / "events" / "clicks") == [1]
 
 
-def test_settings_that_let_strangers_in_are_refused(tmp_path: Path) -> None:
+def test_settings_that_let_strangers_in_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="set a token"):
         EventsServer(tmp_path, "0.0.0.0:0")
     with pytest.raises(SpecError, match="use the form HOST:PORT"):

@@ -84,16 +84,16 @@ def _chosen(
 
 
 def _columns(
-    chosen: dict[LabelSpec, Any], told: Iterable[LabelSpec]
+    chosen: dict[LabelSpec, Any], reported: Iterable[LabelSpec]
 ) -> tuple[tuple[str, float | None], ...]:
     columns: dict[str, float | None] = {}
     for label, found in chosen.items():
         value, delay_us = found or (None, None)
         if label.keep == "occurred":
             value = float(value is not None)
-        columns[label.name] = value if label in told else None
+        columns[label.name] = value if label in reported else None
         if label.delay:
-            columns[f"{label.name}_delay_us"] = delay_us if label in told else None
+            columns[f"{label.name}_delay_us"] = delay_us if label in reported else None
     return tuple(columns.items())
 
 

@@ -14,7 +14,7 @@ import pytest
 from tests.ingest.joiner.reference import Impression, records
 from tests.ingest.joiner.streams import ListSink
 from trilith.base.clock import ManualClock
-from trilith.ingest.joiner.inputs import Inputs
+from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 S = 1_000_000
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @dataclass
@@ -62,7 +62,7 @@ class LiveSource:
 
 def until(done: Callable[[], bool], step: Callable[[], object]) -> None:
     """Go on until something has happened, for a bounded time."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + TIMEOUT_S
     while not done():
         step()
         assert time.monotonic() < deadline_s
@@ -72,8 +72,8 @@ def shown(*times_s: int) -> list[Impression]:
     return [Impression(f"r{at}", 0, at * S) for at in times_s]
 
 
-def inputs(clock: ManualClock, *sources: LiveSource) -> Inputs:
-    return Inputs(
+def inputs(clock: ManualClock, *sources: LiveSource) -> JoinInputs:
+    return JoinInputs(
         {str(i): source for i, source in enumerate(sources)},
         {},
         clock,
@@ -125,17 +125,17 @@ def test_the_watermark_is_that_of_the_stream_furthest_behind_until_it_is_idle() 
         both.close()
 
 
-def taken(found: Inputs) -> bool:
+def taken(found: JoinInputs) -> bool:
     return found.take(0.05) is not None
 
 
-def pass_in_silence(clock: ManualClock, found: Inputs, seconds: float) -> None:
+def pass_in_silence(clock: ManualClock, found: JoinInputs, seconds: float) -> None:
     """Let time pass while all partitions say again and again that they have nothing more."""
     for passed_s in (0.0, *[0.5] * round(2 * seconds)):
         clock.advance_s(passed_s)
         until(
             lambda: all(
-                one.quiet_from_s is not None and one.answered_s == clock.monotonic_s()
+                one.quiet_from_s is not None and one.responded_s == clock.monotonic_s()
                 for one in found._partitions.values()
             ),
             lambda: found.take(0.001),
@@ -214,7 +214,7 @@ def test_a_record_of_the_future_is_none_for_being_read_later(
             streams.stream("views").append(found)
         clock.advance_s(later_s)
         source = LogSource(tmp_path / "views", follow=False, is_timed=True)
-        one = Inputs(
+        one = JoinInputs(
             {"views": source},
             {},
             clock,
@@ -223,7 +223,7 @@ def test_a_record_of_the_future_is_none_for_being_read_later(
             idle_s=10.0,
             max_ahead_us=10 * S,
         )
-        read = one.take(PATIENCE_S)
+        read = one.take(TIMEOUT_S)
         assert read is not None
         assert one.newest_us == 1_000 * S
         times = event_times(read.chunk.columns, one.latest_us)[1]

@@ -286,6 +286,6 @@ def expected_quickly(
         (lambda: JoinSpec(LABELS, remember_us=0), "remember must be positive"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(make: object, advice: str) -> None:
+def test_settings_that_cannot_work_are_rejected(make: object, advice: str) -> None:
     with pytest.raises(JoinSpecError, match=advice):
         make()  # type: ignore[operator]

@@ -213,7 +213,7 @@ def test_one_joiner_at_a_time_has_the_folder(tmp_path: Path) -> None:
         JoinerProcess(plan)
 
 
-def test_a_folder_that_is_behind_its_examples_is_refused(tmp_path: Path) -> None:
+def test_a_folder_that_is_behind_its_examples_is_rejected(tmp_path: Path) -> None:
     sink = ListSink(last_sequence=7)
     with pytest.raises(JoinStoreError, match="is behind the examples"):
         JoinerProcess(plan_for(tmp_path, 1, SPECS[0], sink))

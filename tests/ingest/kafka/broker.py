@@ -15,7 +15,7 @@ from tests.ports import free_port
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-ANSWER_S = 60.0
+CALL_TIMEOUT_S = 60.0
 
 
 @contextmanager
@@ -56,7 +56,7 @@ def make_topic(servers: str, name: str, partitions: int) -> None:
     from confluent_kafka.cimpl import NewTopic
 
     admin = AdminClient({"bootstrap.servers": servers, "log_level": 0})
-    until_s = time.monotonic() + ANSWER_S
+    until_s = time.monotonic() + CALL_TIMEOUT_S
     while True:
         try:
             admin.create_topics([NewTopic(name, partitions, 1)])[name].result(5)
@@ -91,4 +91,4 @@ def produce(
                 break
             except BufferError:
                 producer.poll(0.1)
-    assert producer.flush(ANSWER_S) == 0
+    assert producer.flush(CALL_TIMEOUT_S) == 0

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.ingest.kafka.broker import ANSWER_S
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ class MockCluster:
             "log_level": 0,
         }
         self._owner = confluent_kafka.Producer(settings)
-        found = self._owner.list_topics(timeout=ANSWER_S).brokers
+        found = self._owner.list_topics(timeout=CALL_TIMEOUT_S).brokers
         self.brokers = sorted(found)
         self.servers = ",".join(f"{one.host}:{one.port}" for one in found.values())
         folder = Path(confluent_kafka.__file__).parent.with_name("confluent_kafka.libs")
@@ -58,7 +58,7 @@ class MockCluster:
     def delete_topic(self, name: str) -> None:
         self._call("topic_delete", name.encode())
 
-    def refuse_topic(self, name: str, code: int) -> None:
+    def reject_topic(self, name: str, code: int) -> None:
         """Answer questions about a topic with an error; 0: no more."""
         self._library.rd_kafka_mock_topic_set_error(self._cluster, name.encode(), code)
 
@@ -67,7 +67,7 @@ class MockCluster:
         place = (topic.encode(), ctypes.c_int32(partition), ctypes.c_int64(offset))
         self._call("partition_delete_records", *place)
 
-    def answer(self, request: int, codes: Sequence[int]) -> None:
+    def respond(self, request: int, codes: Sequence[int]) -> None:
         """Answer the next requests of a kind with these errors."""
         array = (ctypes.c_int * len(codes))(*codes)
         self._library.rd_kafka_mock_push_request_errors_array(

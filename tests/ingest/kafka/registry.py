@@ -35,16 +35,16 @@ LONG_AGO_MS = 1_700_000_000_000
 class FakeRegistry:
     """Keeps schemas as they are registered.
 
-    asked: the paths of all questions. authorization: the header that they need; None: none. answer: status and body of
+    requested: the paths of all questions. authorization: the header that they need; None: none. answer: status and body of
     every answer, instead of the right one. compiles: whether it knows ?format=serialized. is_open: while it is not, questions
     about schemas hang.
     """
 
     def __init__(self) -> None:
         self.url = ""
-        self.asked: list[str] = []
+        self.requested: list[str] = []
         self.authorization: str | None = None
-        self.answer: tuple[int, Any] | None = None
+        self.respond: tuple[int, Any] | None = None
         self.compiles = True
         self.is_open = threading.Event()
         self.is_open.set()
@@ -131,14 +131,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         registry, url = self.server.registry, urlsplit(self.path)
-        registry.asked.append(url.path)
+        registry.requested.append(url.path)
         given = self.headers["Authorization"]
         if registry.authorization not in (None, given):
             # As some gateways do, it repeats what it was sent.
             self._send(401, {"error_code": 401, "message": f"Unauthorized: {given}"})
         else:
             path = [unquote(one) for one in url.path.split("/")[1:]]
-            self._send(*(registry.answer or registry.get(path, parse_qs(url.query))))
+            self._send(*(registry.respond or registry.get(path, parse_qs(url.query))))
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -148,8 +148,8 @@ class _Handler(BaseHTTPRequestHandler):
         subject = unquote(urlsplit(self.path).path.split("/")[2])
         self._send(200, self.server.registry.register(subject, json.loads(body)))
 
-    def _send(self, status: int, answer: Any) -> None:
-        body = answer if isinstance(answer, bytes) else json.dumps(answer).encode()
+    def _send(self, status: int, respond: Any) -> None:
+        body = respond if isinstance(respond, bytes) else json.dumps(respond).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

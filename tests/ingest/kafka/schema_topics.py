@@ -14,7 +14,7 @@ from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, logical
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,13 +39,13 @@ class Topics:
         values: Sequence[bytes | None],
         columns: Sequence[str] | None = None,
         **message: Any,
-    ) -> KafkaSource:
+    ) -> KafkaTopicSource:
         name = f"topic-{next(NUMBERS)}"
         self.cluster.make_topic(name)
         produce(self.cluster.servers, name, values, timestamp=LONG_AGO_MS, **message)
         wanted = None if columns is None else tuple(columns)
         view = KafkaView(payload, wanted, follow=False, registry=Registry(self.registry.url))
-        return KafkaSource(KafkaTopic(self.cluster.servers, name), view)
+        return KafkaTopicSource(KafkaTopic(self.cluster.servers, name), view)
 
     def read(self, *arguments: Any, **message: Any) -> list[EventChunk]:
         source = self.source(*arguments, **message)

@@ -14,7 +14,7 @@ from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, fake_registry
 from tests.ingest.kafka.schema_topics import NUMBERS, reasons, rows, zigzag
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -78,7 +78,7 @@ def decoded(topic: KafkaTopic, registry: Contexts, schema_id: int, *columns: str
     message = b"\0" + schema_id.to_bytes(4, "big") + RECORD
     produce(topic.servers, topic.topic, [message], timestamp=LONG_AGO_MS)
     view = KafkaView("avro", columns, follow=False, registry=Registry(registry.url))
-    chunks = list(KafkaSource(topic, view).read(f"{topic.topic}/0", 0))
+    chunks = list(KafkaTopicSource(topic, view).read(f"{topic.topic}/0", 0))
     assert reasons(chunks) == {}
     [row] = rows(chunks)
     return [row[column] for column in columns]

@@ -27,7 +27,7 @@ from tests.more import more
 from tests.seeds import seed_of
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,7 +49,7 @@ def shop(topics: Topics) -> Any:
 def test_a_message_that_is_no_record_costs_itself_and_says_why(topics: Topics, shop: Any) -> None:
     registry = topics.registry
     good = registry.avro(record("Good", id="string"))({"id": "abc"})
-    told = {
+    reported = {
         good[:-1]: "not Avro of the schema that it names",
         good + b"\0": "not Avro of the schema that it names",
         good[:-1] + b"\xff": "not Avro of the schema that it names",
@@ -63,8 +63,8 @@ def test_a_message_that_is_no_record_costs_itself_and_says_why(topics: Topics, s
             {}
         ): "Protobuf, not Avro; that takes payload: protobuf",
     }
-    chunks = topics.read("avro", [*told, good], ["id"])
-    assert list(reasons(chunks).values()) == list(told.values())
+    chunks = topics.read("avro", [*reported, good], ["id"])
+    assert list(reasons(chunks).values()) == list(reported.values())
     assert rows(chunks) == [{"id": "abc"}]
 
 
@@ -130,7 +130,7 @@ def test_long_messages_come_in_short_chunks_and_too_long_ones_not_at_all(topics:
     values = [write({"id": "x" * length}) for length in [300_000] * 8 + [400_001]]
     produce(topics.cluster.servers, name, values)
     registry = Registry(topics.registry.url, max_record_bytes=400_000)
-    source = KafkaSource(
+    source = KafkaTopicSource(
         KafkaTopic(topics.cluster.servers, name), KafkaView("avro", follow=False, registry=registry)
     )
     chunks = list(source.read(f"{name}/0", 0))

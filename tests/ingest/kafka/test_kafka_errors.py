@@ -16,7 +16,7 @@ from tests.seeds import seed_of
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka import consumer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,8 +45,8 @@ def numbered(first: int, last: int) -> list[bytes]:
     return [json.dumps({"id": number}).encode() for number in range(first, last)]
 
 
-def source(cluster: MockCluster, name: str, *, follow: bool = True) -> KafkaSource:
-    return KafkaSource(
+def source(cluster: MockCluster, name: str, *, follow: bool = True) -> KafkaTopicSource:
+    return KafkaTopicSource(
         KafkaTopic(cluster.servers, name, SOON), KafkaView(("json"), ("id",), follow)
     )
 
@@ -54,7 +54,7 @@ def source(cluster: MockCluster, name: str, *, follow: bool = True) -> KafkaSour
 class Reader:
     """Reads a partition whose messages say their offsets, and checks that none is missing or comes twice."""
 
-    def __init__(self, read: KafkaSource, partition: str, begin: int = 0) -> None:
+    def __init__(self, read: KafkaTopicSource, partition: str, begin: int = 0) -> None:
         self.read, self.partition, self.at = read, partition, begin
         self.chunks = read.read(partition, begin)
 
@@ -83,7 +83,7 @@ def test_a_fetch_that_is_answered_with_any_error_is_sent_again(cluster: MockClus
     assert {OUT_OF_RANGE, NOT_AUTHORIZED} < codes
     reader = Reader(source(cluster, "clicks"), "clicks/0")
     assert reader.take().is_quiet
-    cluster.answer(FETCH, sorted(codes))
+    cluster.respond(FETCH, sorted(codes))
     produce(cluster.servers, "clicks", numbered(0, 100))
     reader.take_to(100)
 
@@ -91,7 +91,7 @@ def test_a_fetch_that_is_answered_with_any_error_is_sent_again(cluster: MockClus
 def test_a_topic_is_read_to_its_end_though_brokers_answer_with_errors(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     produce(cluster.servers, "clicks", numbered(0, 1_000))
-    cluster.answer(FETCH, [-1, OUT_OF_RANGE, 7, OUT_OF_RANGE, -1])
+    cluster.respond(FETCH, [-1, OUT_OF_RANGE, 7, OUT_OF_RANGE, -1])
     reader = Reader(source(cluster, "clicks", follow=False), "clicks/0")
     with pytest.raises(StopIteration):
         reader.take_to(1_001)
@@ -141,7 +141,7 @@ def test_partitions_that_are_closed_and_opened_under_load_give_each_message_once
         for _ in range(draw.randrange(4)):
             reader.take()
         if draw.random() < 0.1:
-            cluster.answer(FETCH, [draw.choice([-1, OUT_OF_RANGE, 7])])
+            cluster.respond(FETCH, [draw.choice([-1, OUT_OF_RANGE, 7])])
         if draw.random() < 0.3 and again < 150:
             again += 1
             reader.begin_again(max(0, reader.at - draw.randrange(500)))
@@ -203,27 +203,27 @@ def test_messages_deleted_while_a_job_reads_are_told(cluster: MockCluster) -> No
 def test_a_login_that_fails_is_told_with_its_reason(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, settings: dict[str, str], reason: str
 ) -> None:
-    monkeypatch.setattr("trilith.ingest.kafka.source._ANSWER_S", 1.0)
+    monkeypatch.setattr("trilith.ingest.kafka.source._CALL_TIMEOUT_S", 1.0)
     login = {"sasl.username": "u", "sasl.password": "p"} if "sasl.mechanism" in settings else {}
     with pytest.raises(
         SourceError, match=f"no broker responds at .*{reason}.*check source.servers"
     ):
-        KafkaSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
+        KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
 
 
-def test_a_topic_that_is_refused_is_not_called_missing(cluster: MockCluster) -> None:
+def test_a_topic_that_is_rejected_is_not_called_missing(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
-    cluster.refuse_topic("clicks", NOT_AUTHORIZED)
+    cluster.reject_topic("clicks", NOT_AUTHORIZED)
     with pytest.raises(
         SourceError, match=r"the broker denies access to the topic: .*authorization failed"
     ):
         source(cluster, "clicks")
 
 
-def test_a_file_that_is_no_certificate_is_refused_in_one_line(cluster: MockCluster) -> None:
+def test_a_file_that_is_no_certificate_is_rejected_in_one_line(cluster: MockCluster) -> None:
     settings = {"security.protocol": "ssl", "ssl.ca.location": __file__}
     with pytest.raises(SourceSpecError, match="check tls, sasl and settings"):
-        KafkaSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaView())
+        KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaView())
 
 
 def test_a_topic_that_cannot_be_read_is_not_called_quiet(cluster: MockCluster) -> None:

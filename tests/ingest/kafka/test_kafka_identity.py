@@ -11,7 +11,7 @@ from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import FETCH, mock_cluster
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,7 +23,7 @@ MESSAGE = b'{"id": 1}'
 OUT_OF_RANGE = 1
 
 
-def wait_for_id(read: KafkaSource, chunks: Iterator[EventChunk]) -> None:
+def wait_for_id(read: KafkaTopicSource, chunks: Iterator[EventChunk]) -> None:
     """Read on until the source knows which topic this is."""
     assert read._identity is not None
     while not read._identity.is_known:
@@ -37,7 +37,7 @@ def test_a_topic_that_is_deleted_and_made_again_is_another_one(
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 3)
-        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), KafkaView(columns=("id",)))
+        read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), KafkaView(columns=("id",)))
         chunks = read.read("clicks/0", 0)
         assert next(chunks).span.end == 3
         wait_for_id(read, chunks)
@@ -64,7 +64,7 @@ def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 10)
         view = KafkaView(columns=("id",), skip_lost=skip_lost)
-        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), view)
+        read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
         while next(chunks).span.end < 10:
             pass
@@ -74,7 +74,7 @@ def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
         looked: list[int] = []
         monkeypatch.setattr("trilith.ingest.kafka.source._SETTLED_S", 0.0)
         monkeypatch.setattr(read, "_bounds", lambda _: (0, bounds(ends, looked)))
-        cluster.answer(FETCH, [OUT_OF_RANGE] * 20)
+        cluster.respond(FETCH, [OUT_OF_RANGE] * 20)
 
         def read_on() -> None:
             while len(looked) < len(ends):
@@ -108,11 +108,11 @@ def test_a_log_that_was_cut_off_and_has_grown_again_is_no_longer_trusted_in_sile
         cluster.make_topic("clicks")
         produce(cluster.servers, "clicks", [MESSAGE] * 10)
         view = KafkaView(columns=("id",), skip_lost=skip_lost)
-        read = KafkaSource(KafkaTopic(cluster.servers, "clicks"), view)
+        read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
         assert next(chunks).span.end == 10
         assert next(chunks).is_quiet
-        read._consumer._note(CutOff(), read._consumer._readings[0])  # type: ignore[arg-type]
+        read._consumer._record(CutOff(), read._consumer._readings[0])  # type: ignore[arg-type]
         if not skip_lost:
             with pytest.raises(SourceError, match="the newest 3 messages"):
                 next(chunks)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.ingest.kafka.broker import ANSWER_S, broker_process, make_topic, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker_process, make_topic, produce
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,15 +32,15 @@ def forgetful() -> Iterator[KafkaTopic]:
         "log_level": 0,
     }
     owner = Producer(settings)
-    [mock] = owner.list_topics(timeout=ANSWER_S).brokers.values()
+    [mock] = owner.list_topics(timeout=CALL_TIMEOUT_S).brokers.values()
     topic = KafkaTopic(f"{mock.host}:{mock.port}", "clicks")
     produce(topic.servers, topic.topic, [MESSAGE] * 400, compression="none")
     yield topic
     del owner
 
 
-def source(topic: KafkaTopic, **view: Any) -> KafkaSource:
-    return KafkaSource(topic, KafkaView(columns=("id",), follow=False, **view))
+def source(topic: KafkaTopic, **view: Any) -> KafkaTopicSource:
+    return KafkaTopicSource(topic, KafkaView(columns=("id",), follow=False, **view))
 
 
 def test_messages_that_are_gone_stop_a_job_or_are_counted(
@@ -78,7 +78,7 @@ def test_a_silent_broker_holds_nobody_up_and_is_read_on_once_it_answers() -> Non
     with broker_process() as (process, servers):
         make_topic(servers, "clicks", 1)
         produce(servers, "clicks", [b'{"id": 1}'])
-        read = KafkaSource(KafkaTopic(servers, "clicks"), KafkaView(columns=("id",)))
+        read = KafkaTopicSource(KafkaTopic(servers, "clicks"), KafkaView(columns=("id",)))
         chunks = read.read("clicks/0", 0)
         assert next(chunks).columns.to_pylist() == [{"id": 1}]
         process.send_signal(signal.SIGSTOP)

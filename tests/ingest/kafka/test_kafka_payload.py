@@ -13,7 +13,7 @@ from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -43,7 +43,7 @@ def read(
     cluster.make_topic(topic)
     produce(cluster.servers, topic, values)
     wanted: dict[str, Any] = {"columns": ("id",), "follow": False, **view}
-    source = KafkaSource(KafkaTopic(cluster.servers, topic), KafkaView(**wanted))
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, topic), KafkaView(**wanted))
     return list(source.read(f"{topic}/0", 0))
 
 
@@ -102,7 +102,7 @@ def test_a_message_that_says_no_time_has_none(cluster: MockCluster) -> None:
     for timestamp in (-1, 5):
         produce(cluster.servers, "timed", [b'{"id": 1}'], timestamp=timestamp)
     view = KafkaView(columns=("kafka.timestamp_ms",), follow=False)
-    source = KafkaSource(KafkaTopic(cluster.servers, "timed"), view)
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, "timed"), view)
     rows = [row for chunk in source.read("timed/0", 0) for row in chunk.columns.to_pylist()]
     assert [row["kafka.timestamp_ms"] for row in rows] == [None, 5]
 
@@ -121,9 +121,9 @@ def test_what_is_too_large_for_a_message_is_split_and_one_record_left_out(
     assert producer.too_large == 1
     assert "exceeds the size limit" in caplog.text
     # The broker may refuse what the client holds for small enough.
-    cluster.answer(PRODUCE, [TOO_LARGE])
+    cluster.respond(PRODUCE, [TOO_LARGE])
     producer.append(pa.record_batch({"id": [40, 41, 42], "text": ["", "", ""]}))
     view = KafkaView(payload=payload, columns=("id",), follow=False)
-    source = KafkaSource(KafkaTopic(cluster.servers, name), view)
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, name), view)
     found = ids([chunk for part in source.partitions() for chunk in source.read(part, 0)])
     assert sorted(map(str, found)) == sorted(map(str, {*range(43)} - {7}))

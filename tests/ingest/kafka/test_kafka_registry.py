@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.ingest.kafka.broker import ANSWER_S, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
 from tests.ingest.kafka.registry import LONG_AGO_MS, FakeRegistry, compiled, fake_registry, record
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.registry import Registry
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -59,21 +59,23 @@ def opened(
     payload: Any = "avro",
     *,
     follow: bool = False,
-) -> tuple[KafkaSource, Iterator[EventChunk]]:
+) -> tuple[KafkaTopicSource, Iterator[EventChunk]]:
     name = f"topic-{next(_TOPICS)}"
     cluster.make_topic(name)
     produce(cluster.servers, name, values, timestamp=LONG_AGO_MS)
     view = KafkaView(payload, ("id",), follow=follow, registry=Registry(url))
-    source = KafkaSource(KafkaTopic(cluster.servers, name), view, clock)
+    source = KafkaTopicSource(KafkaTopic(cluster.servers, name), view, clock)
     return source, source.read(f"{name}/0", 0)
 
 
 def until(
-    source: KafkaSource, chunks: Iterator[EventChunk], is_so: Callable[[list[EventChunk]], object]
+    source: KafkaTopicSource,
+    chunks: Iterator[EventChunk],
+    is_so: Callable[[list[EventChunk]], object],
 ) -> list[EventChunk]:
     """What a live source yields until something is so."""
     found: list[EventChunk] = []
-    until_s = time.monotonic() + ANSWER_S
+    until_s = time.monotonic() + CALL_TIMEOUT_S
     while not is_so(found):
         assert time.monotonic() < until_s
         found.append(next(chunks))
@@ -94,25 +96,25 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     cluster: MockCluster,
     registry: FakeRegistry,
     caplog: pytest.LogCaptureFixture,
-    answer: Any,
-    told: str,
+    respond: Any,
+    reported: str,
 ) -> None:
     write = registry.avro(record("V", id="int"))
     values = [b'{"id": 0}', write({"id": 1}), b'{"id": 2}', write({"id": 3})]
     clock = ManualClock()
     source, chunks = opened(cluster, registry.url, values, clock, follow=True)
-    registry.answer = answer
-    if answer is None:
+    registry.respond = respond
+    if respond is None:
         registry.is_open.clear()
-    before = until(source, chunks, lambda _: "/schemas/ids/1" in registry.asked)
-    if answer is None:
+    before = until(source, chunks, lambda _: "/schemas/ids/1" in registry.requested)
+    if respond is None:
         clock.advance_s(31)
     before += until(source, chunks, lambda found: found and source.why_unread())
     assert ids(before) == [0]
     assert before[-1].is_silent
-    assert told in str(source.why_unread())
+    assert reported in str(source.why_unread())
     assert "Reading is paused" in caplog.text
-    registry.answer = None
+    registry.respond = None
     registry.is_open.set()
     clock.advance_s(1)
     assert ids(until(source, chunks, lambda found: len(ids(found)) == 3)) == [1, 2, 3]
@@ -130,15 +132,15 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     ],
 )
 def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
-    cluster: MockCluster, registry: FakeRegistry, answer: Any, told: str
+    cluster: MockCluster, registry: FakeRegistry, respond: Any, reported: str
 ) -> None:
     values = [b'{"id": 0}', registry.avro(record("V", id="int"))({"id": 1})]
     _, chunks = opened(
-        cluster, registry.url, values, HastyClock() if answer is AWAY else ManualClock()
+        cluster, registry.url, values, HastyClock() if respond is AWAY else ManualClock()
     )
-    registry.answer = answer
+    registry.respond = respond
     found: list[EventChunk] = []
-    with pytest.raises(SourceError, match=f"at record 1: the schema registry at .* {told}"):
+    with pytest.raises(SourceError, match=f"at record 1: the schema registry at .* {reported}"):
         found.extend(chunks)
     assert ids(found) == [0]
 
@@ -146,7 +148,7 @@ def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
 def test_a_registry_where_nobody_listens_is_an_error_at_the_start(cluster: MockCluster) -> None:
     pytest.importorskip("fastavro")
     with pytest.raises(SourceError, match=r"does not respond \(.*\); check source\.registry"):
-        opened(cluster, f"http://{refusing()}", [])
+        opened(cluster, f"http://{rejecting()}", [])
 
 
 @pytest.mark.parametrize("is_registered", [True, False])
@@ -157,7 +159,7 @@ def test_that_a_schema_is_unknown_is_not_believed_of_a_new_message(
     schemas, registry.schemas = registry.schemas, {}
     clock = ManualClock(LONG_AGO_MS * 1_000)
     source, chunks = opened(cluster, registry.url, [message] * 3, clock, follow=True)
-    waited = until(source, chunks, lambda _: registry.asked.count("/schemas/ids/1") >= 2)
+    waited = until(source, chunks, lambda _: registry.requested.count("/schemas/ids/1") >= 2)
     assert all(chunk.is_quiet for chunk in waited)
     if is_registered:
         registry.schemas = schemas
@@ -197,4 +199,4 @@ def test_a_library_that_is_missing_is_told_with_its_extra(
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, "trilith.ingest.kafka.avro", raising=False)
     with pytest.raises(SourceSpecError, match=r"install the extra trilith\[registry\]"):
-        opened(cluster, f"http://{refusing()}", [], payload=payload)
+        opened(cluster, f"http://{rejecting()}", [], payload=payload)

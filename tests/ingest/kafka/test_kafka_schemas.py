@@ -120,7 +120,7 @@ def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
         )
     values = [old({"id": 1}), None, new({"id": "x", "shop": "s"}), b'{"id": 3}', old({"id": 4})]
     source = topics.source(payload, values, ["id", "shop"])
-    registry.asked.clear()
+    registry.requested.clear()
     chunks = list(source.read(source.partitions()[0], 0))
     assert [(str(row["id"]), row["shop"]) for row in rows(chunks)] == [
         ("1", None),
@@ -129,7 +129,7 @@ def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
         ("4", None),
     ]
     assert (sum(chunk.skipped for chunk in chunks), reasons(chunks)) == (1, {})
-    assert len(registry.asked) == 2
+    assert len(registry.requested) == 2
 
 
 @pytest.mark.parametrize("imports", [["user"], ["inner"], ["user", "other"]])

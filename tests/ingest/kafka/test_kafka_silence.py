@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ingest.kafka.broker import ANSWER_S, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, produce
 from tests.ingest.kafka.mock_cluster import mock_cluster
 from trilith.base.clock import ManualClock
-from trilith.ingest.joiner.inputs import Inputs
+from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.kafka import consumer
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,7 +29,7 @@ def at(*times_s: int) -> list[bytes]:
 
 
 def until(done: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + ANSWER_S
+    deadline_s = time.monotonic() + CALL_TIMEOUT_S
     while not done():
         assert time.monotonic() < deadline_s
 
@@ -43,30 +43,30 @@ def test_a_broker_that_is_away_ends_no_window() -> None:
             cluster.lead(name, 0, broker)
             produce(cluster.servers, name, at(100))
             topic = KafkaTopic(cluster.servers, name, SOON)
-            sources[name] = KafkaSource(topic, KafkaView(columns=("event_ts_us",), vouch=True))
+            sources[name] = KafkaTopicSource(topic, KafkaView(columns=("event_ts_us",), vouch=True))
         clock = ManualClock(1_000 * S)
-        both = Inputs(
+        both = JoinInputs(
             sources, {}, clock, newest_us=0, lateness_us=0, idle_s=2.0, max_ahead_us=10_000 * S
         )
         views, clicks = (both._partitions[name, f"{name}/0"] for name in sources)
 
-        def has_answered() -> bool:
+        def has_responded() -> bool:
             both.take(0.01)
-            return views.quiet_from_s is not None and views.answered_s == clock.monotonic_s()
+            return views.quiet_from_s is not None and views.responded_s == clock.monotonic_s()
 
         try:
-            until(lambda: has_answered() and clicks.quiet_from_s is not None)
+            until(lambda: has_responded() and clicks.quiet_from_s is not None)
             cluster.stop(cluster.brokers[1])
             for _ in range(8):
                 clock.advance_s(0.5)
-                until(has_answered)
+                until(has_responded)
             produce(cluster.servers, "views", at(200))
-            until(lambda: has_answered() and views.newest_us == 200 * S)
+            until(lambda: has_responded() and views.newest_us == 200 * S)
             # Not even what it had said when it went lets time go on.
             assert both.watermark_us() <= 102 * S
             cluster.start(cluster.brokers[1])
             produce(cluster.servers, "clicks", at(150, 201))
-            until(lambda: has_answered() and clicks.newest_us == 201 * S)
+            until(lambda: has_responded() and clicks.newest_us == 201 * S)
             assert both.watermark_us() <= 200 * S
         finally:
             both.close()
@@ -84,7 +84,7 @@ def test_a_process_that_stood_still_gives_a_broker_time_to_answer(
         fetches += 1
         clock.advance_s(100.0 if fetches == 1 else 0.05)
         if fetches > 5:
-            fetch(self, ANSWER_S)
+            fetch(self, CALL_TIMEOUT_S)
 
     with mock_cluster() as cluster:
         cluster.make_topic("clicks")

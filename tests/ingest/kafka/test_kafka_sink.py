@@ -12,7 +12,7 @@ from tests.ingest.kafka.broker import broker, make_topic
 from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,11 +51,11 @@ def test_a_restart_completes_what_was_cut_short_and_doubles_nothing(topic: Kafka
     after.append(records(5, 9), 2)
     assert KafkaSink(topic, "joiner").last_sequence == 2
 
-    read = KafkaSource(topic, KafkaView(columns=("id",), follow=False)).read("examples/0", 0)
+    read = KafkaTopicSource(topic, KafkaView(columns=("id",), follow=False)).read("examples/0", 0)
     found = [value for chunk in read for value in chunk.columns.column("id").to_pylist()]
     assert [value for value in found if value != 100] == list(range(9))
 
 
-def test_a_topic_that_is_not_there_is_refused(topic: KafkaTopic) -> None:
+def test_a_topic_that_is_not_there_is_rejected(topic: KafkaTopic) -> None:
     with pytest.raises(SinkError, match="no partition"):
         KafkaSink(KafkaTopic(topic.servers, "examples"), "joiner", partition=3)

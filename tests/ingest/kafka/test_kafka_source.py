@@ -16,7 +16,7 @@ from tests.ports import free_port
 from tests.worker.streams import UNTIMED
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -46,9 +46,9 @@ def numbered(first: int, last: int) -> list[bytes]:
     return [json.dumps({"id": number}).encode() for number in range(first, last)]
 
 
-def source(servers: str, name: str, **view: object) -> KafkaSource:
+def source(servers: str, name: str, **view: object) -> KafkaTopicSource:
     wanted: Mapping[str, object] = {"columns": ("id",), "follow": False, **view}
-    return KafkaSource(KafkaTopic(servers, name), KafkaView(**wanted))  # type: ignore[arg-type]
+    return KafkaTopicSource(KafkaTopic(servers, name), KafkaView(**wanted))  # type: ignore[arg-type]
 
 
 def ids(chunks: Iterator[EventChunk]) -> list[object]:
@@ -159,7 +159,7 @@ def arrow(records: Sequence[Mapping[str, object]]) -> bytes:
 def test_a_broker_that_does_not_answer_is_an_error_at_the_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("trilith.ingest.kafka.source._ANSWER_S", 0.5)
+    monkeypatch.setattr("trilith.ingest.kafka.source._CALL_TIMEOUT_S", 0.5)
     with pytest.raises(SourceError, match="no broker responds"):
         source(f"127.0.0.1:{free_port()}", "clicks")
 

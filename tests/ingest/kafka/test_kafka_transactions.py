@@ -10,13 +10,13 @@ import pyarrow as pa
 import pytest
 
 from tests.conditions import until
-from tests.ingest.kafka.broker import ANSWER_S, broker, make_topic, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
 from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
 from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka import sink as kafka_sink
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.sink import KafkaSink
-from trilith.ingest.kafka.source import KafkaSource, KafkaView
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,7 +40,9 @@ def records(first: int, last: int, text: str = "") -> pa.RecordBatch:
 
 
 def ids(servers: str) -> list[int]:
-    read = KafkaSource(KafkaTopic(servers, "examples"), KafkaView(columns=("id",), follow=False))
+    read = KafkaTopicSource(
+        KafkaTopic(servers, "examples"), KafkaView(columns=("id",), follow=False)
+    )
     chunks = list(read.read("examples/0", 0))
     return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
 
@@ -94,8 +96,8 @@ def test_a_broker_without_transactions_is_told_of_and_written_to(
     request_: int,
     codes: list[int],
 ) -> None:
-    monkeypatch.setattr(kafka_sink, "_ANSWER_S", 1.5)
-    cluster.answer(request_, codes)
+    monkeypatch.setattr(kafka_sink, "_CALL_TIMEOUT_S", 1.5)
+    cluster.respond(request_, codes)
     topic = KafkaTopic(cluster.servers, "examples")
     with caplog.at_level(logging.WARNING):
         sink = KafkaSink(topic, "joiner")
@@ -152,7 +154,7 @@ def test_a_timeout_does_not_turn_transactions_off(
     sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
     coordinator.is_away = True
     # The sink opens a new client after this error.
-    cluster.answer(PRODUCE, [TOO_LARGE])
+    cluster.respond(PRODUCE, [TOO_LARGE])
     with pytest.raises(SinkError, match="timed out"):
         sink.append(records(0, 1), 1)
     coordinator.is_away = False
@@ -202,7 +204,7 @@ def test_settings_that_rule_transactions_out_are_kept(
 
 def test_records_of_a_batch_that_is_too_large_are_sent_one_by_one(cluster: MockCluster) -> None:
     sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
-    cluster.answer(PRODUCE, [TOO_LARGE])
+    cluster.respond(PRODUCE, [TOO_LARGE])
     sink.append(records(0, 5), 1)
     sink.append(records(5, 9), 2)
     # The broker of this test keeps what was in the transaction that came to nothing.
@@ -224,7 +226,7 @@ def test_a_record_that_is_too_large_by_itself_is_left_out_and_told(
 
 def test_a_sink_begins_while_messages_are_deleted(cluster: MockCluster) -> None:
     produce(cluster.servers, "examples", [json.dumps({"id": 0}).encode()] * 20)
-    cluster.answer(FETCH, [1, 1])
+    cluster.respond(FETCH, [1, 1])
     cluster.delete_before("examples", 0, 10)
     topic: Any = KafkaTopic(cluster.servers, "examples")
     assert KafkaSink(topic, "joiner").last_sequence == 0
@@ -241,7 +243,7 @@ class MortalSink(KafkaSink):
 
     def _produce(self, value: bytes, number: bytes) -> None:
         if int.from_bytes(number[8:12], "little") == self.dies_at:
-            self._producer.flush(ANSWER_S)
+            self._producer.flush(CALL_TIMEOUT_S)
             raise CrashError
         super()._produce(value, number)
 

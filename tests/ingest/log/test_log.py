@@ -153,7 +153,7 @@ def test_dictionaries_are_stored_as_their_values(tmp_path: Path) -> None:
     assert read(tmp_path) == ["a", "b", "a"]
 
 
-def test_what_cannot_be_stored_is_refused_and_leaves_nothing(tmp_path: Path) -> None:
+def test_what_cannot_be_stored_is_rejected_and_leaves_nothing(tmp_path: Path) -> None:
     no_text: Any = pa.array([b"\xff"])
     no_text = no_text.view(pa.string())
     unstorable = {
@@ -180,13 +180,13 @@ def test_records_that_turn_out_not_to_fit_leave_the_log_as_it_was(
 ) -> None:
     other = pa.record_batch({"n": pa.array([1.5])})
 
-    def refuse(records: pa.RecordBatch) -> memoryview:
+    def reject(records: pa.RecordBatch) -> memoryview:
         raise RecordsError("not these")
 
     with writer(tmp_path) as log:
         log.append(numbered(0))
         with monkeypatch.context() as patched:
-            patched.setattr(active_segment, "encode_records", refuse)
+            patched.setattr(active_segment, "encode_records", reject)
             with pytest.raises(RecordsError, match="not these"):
                 log.append(other)
         log.append(other)
@@ -194,7 +194,7 @@ def test_records_that_turn_out_not_to_fit_leave_the_log_as_it_was(
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_a_full_disk_refuses_an_append_whole_and_the_same_one_succeeds_later(
+def test_a_full_disk_rejects_an_append_whole_and_the_same_one_succeeds_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     real: Callable[..., Any] = getattr(os, call)
@@ -229,7 +229,7 @@ def test_a_folder_that_cannot_be_written_is_an_error_with_its_name(tmp_path: Pat
         writer(file / "log")
 
 
-def test_a_closed_log_refuses_appends(tmp_path: Path) -> None:
+def test_a_closed_log_rejects_appends(tmp_path: Path) -> None:
     log = writer(tmp_path)
     log.close()
     log.close()

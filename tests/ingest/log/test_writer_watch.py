@@ -58,7 +58,7 @@ def test_a_writer_that_hangs_or_was_killed_is_told_from_one_that_has_no_more(
                 until(lambda: next(chunks).is_silent == is_silent, f"is_silent: {is_silent}")
 
             (log,) = source.logs()
-            until(lambda: log.signs_of_life()[1] > 0, "a sign of life")
+            until(lambda: log.writer_heartbeat()[1] > 0, "a sign of life")
             process.send_signal(signal.SIGSTOP)
             # What it said just before still counts once.
             wait_until(is_silent=True)
@@ -77,7 +77,7 @@ def test_a_writer_that_hangs_or_was_killed_is_told_from_one_that_has_no_more(
                 assert next(chunks).is_silent
             with EventsServer(tmp_path):  # nobody need append to it
                 wait_until(is_silent=False)
-                until(lambda: log.signs_of_life()[1] > 0, "a sign of life")
+                until(lambda: log.writer_heartbeat()[1] > 0, "a sign of life")
             wait_until(is_silent=True)
             # Clients have given up by now: time goes on.
             os.utime(tmp_path / "clicks" / "high-watermark", (0, 0))
@@ -95,9 +95,9 @@ def test_a_log_does_not_say_that_it_has_no_more_while_records_wait_to_be_durable
         for synced in (False, True):
             if synced:
                 writer.sync()
-            before = reader.signs_of_life()
-            writer.give_sign()
-            assert (reader.signs_of_life() != before) == synced
+            before = reader.writer_heartbeat()
+            writer.write_heartbeat()
+            assert (reader.writer_heartbeat() != before) == synced
 
 
 @pytest.mark.parametrize("fault", ["hangs", "is full"])
@@ -130,7 +130,7 @@ def test_a_log_does_not_say_that_it_has_no_more_while_its_disk(
         chunks = source.read(source.partitions()[0], 0)
         assert next(chunks).columns.num_rows == 1
         (read,) = source.logs()
-        until(lambda: read.signs_of_life()[1] > 0, "a sign of life")
+        until(lambda: read.writer_heartbeat()[1] > 0, "a sign of life")
         monkeypatch.setattr(os, "fdatasync", troubled)
         client = threading.Thread(target=append)
         client.start()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.ingest.stream.events import EventChunk, Rejected, Source
+    from trilith.ingest.stream.events import EventChunk, RejectedRecord, Source
 
     Row = dict[str, Any]
 
@@ -47,7 +47,7 @@ def read(source: Source, begin: int = 0) -> list[EventChunk]:
     return chunks
 
 
-def flat(chunks: list[EventChunk]) -> tuple[list[tuple[int, Row]], list[Rejected]]:
+def flat(chunks: list[EventChunk]) -> tuple[list[tuple[int, Row]], list[RejectedRecord]]:
     rows: list[tuple[int, Row]] = [
         (offset, row)
         for chunk in chunks

@@ -181,6 +181,6 @@ def test_an_ambiguous_separator_in_the_data_is_never_taken_for_a_delimiter(tmp_p
         ({"encoding": "base64"}, "not a text encoding"),
     ],
 )
-def test_impossible_formats_are_refused(options: dict[str, object], message: str) -> None:
+def test_impossible_formats_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(SourceSpecError, match=message):
         DelimitedFormat(**options)  # type: ignore[arg-type]

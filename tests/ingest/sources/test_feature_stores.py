@@ -21,8 +21,9 @@ from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import recognise
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -172,7 +173,7 @@ def test_the_next_run_learns_what_was_appended(tmp_path: Path) -> None:
     assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
 
 
-def test_a_member_that_no_struct_has_is_refused(tmp_path: Path, offline_store: Path) -> None:
+def test_a_member_that_no_struct_has_is_rejected(tmp_path: Path, offline_store: Path) -> None:
     features = [{"name": "city", "kind": "categorical", "column": "profile.cty"}]
     with pytest.raises(JobFileError, match=r"profile\.cty, did you mean profile\.city"):
         plan_of(tmp_path, offline_store.parent, features=features)

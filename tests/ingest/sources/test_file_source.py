@@ -86,8 +86,8 @@ def test_a_log_that_was_replaced_is_another_and_said_to_be(day: Path) -> None:
     [old] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
-    [note] = found.recognise([old])
-    assert "different records than before" in note
+    [record] = found.recognise([old])
+    assert "different records than before" in record
     [new] = found.partitions()
     assert (new != old, title_of(new)) == (True, "day.csv")
     assert values(found, new) == [str(i) for i in range(500, 700)]
@@ -106,8 +106,8 @@ def test_a_copy_is_passed_over_and_said_to_be(day: Path) -> None:
     (day / "day.csv.gz").write_bytes(gzip.compress((day / "day.csv").read_bytes()))
     found = FileSource(find_files(str(day)), DelimitedReader())
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
-    [note] = found.recognise(())
-    assert "is a copy of" in note
+    [record] = found.recognise(())
+    assert "is a copy of" in record
 
 
 def test_files_of_other_folders_of_a_table_are_no_copies(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_an_empty_file_is_no_partition_and_named(day: Path) -> None:
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
     notes = found.recognise(())
     assert len(notes) == 2
-    assert all("holds no records" in note for note in notes)
+    assert all("holds no records" in record for record in notes)
 
 
 def test_a_name_of_an_earlier_version_is_the_file_of_that_name(day: Path) -> None:
@@ -193,8 +193,8 @@ def test_what_would_be_data_is_known_before_it_is_there(tmp_path: Path, url: str
     names = ["data/bad.csv", "data/_bad.csv", "data/store/blocks/x", "bad.csv", "data/a.csv"]
     files = [tmp_path / name for name in names]
     (tmp_path / "data").mkdir()
-    told = {str(file) for file in files if would_find(str(tmp_path / url), file)}
+    reported = {str(file) for file in files if would_find(str(tmp_path / url), file)}
     for file in files:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()
-    assert told == {file.path for file in find_files(str(tmp_path / url))}
+    assert reported == {file.path for file in find_files(str(tmp_path / url))}

@@ -135,18 +135,18 @@ def test_a_store_is_asked_once_a_second_for_new_and_longer_objects(s3: str, patt
     [first] = source.partitions()
     chunks = source.read(first, 0)
     assert next(chunks).columns.to_pylist() == [{"id": "1"}]
-    asked = listings["store"]
+    requested = listings["store"]
     put("day-1.csv", "1", "2")
     put("day-2.csv", "3")
     assert next(chunks).is_quiet
     assert source.partitions() == [first]
-    assert listings["store"] == asked
+    assert listings["store"] == requested
     clock.advance_s(1)
     assert next(chunks).columns.to_pylist() == [{"id": "2"}]
     [again, second] = source.partitions()
     assert again == first
     assert next(source.read(second, 0)).columns.to_pylist() == [{"id": "3"}]
-    assert listings["store"] == asked + 1
+    assert listings["store"] == requested + 1
 
 
 def test_a_store_that_does_not_answer_loses_no_partition(

@@ -284,9 +284,11 @@ def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suff
         (b"SQLite format 3\0", "export the table as CSV"),
     ],
 )
-def test_what_is_no_text_is_called_by_its_name(tmp_path: Path, begins: bytes, told: str) -> None:
+def test_what_is_no_text_is_called_by_its_name(
+    tmp_path: Path, begins: bytes, reported: str
+) -> None:
     file = tmp_path / "clicks.csv"
     file.write_bytes(begins + bytes(range(256)))
     for reader in (DelimitedReader(), JsonLinesReader()):
-        with pytest.raises(SourceError, match=told):
+        with pytest.raises(SourceError, match=reported):
             list(reader.read(find_files(str(file))[0], 0))

@@ -24,8 +24,9 @@ from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 
 CLICKS = pa.table({"at": [1, 2, 3], "user": ["a", "b", "c"], "day": [date(2026, 3, 2)] * 3})
 
@@ -137,7 +138,7 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
     delta.write_deltalake(str(tmp_path), CLICKS, mode="append")
     delta.DeltaTable(str(tmp_path)).optimize.compact()
     source = source_of(tmp_path, "at")
-    source.go_on({plain[0]: 3}, 0)
+    source.resume({plain[0]: 3}, 0)
     assert column(source, "at") == [1, 2, 3]
 
 
@@ -149,8 +150,8 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
         (".hoodie/hoodie.properties", "is a Hudi table.* export the training data to plain"),
     ],
 )
-def test_a_table_that_cannot_be_read_is_refused_by_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log: str, told: str
+def test_a_table_that_cannot_be_read_is_rejected_by_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log: str, reported: str
 ) -> None:
     for library in ("deltalake", "pyiceberg.table.metadata"):
         monkeypatch.setitem(sys.modules, library, None)
@@ -159,7 +160,7 @@ def test_a_table_that_cannot_be_read_is_refused_by_name(
     (table / log).write_text("{}")
     (table / "data").mkdir()
     pq.write_table(CLICKS, table / "data" / "part.parquet")
-    with pytest.raises(SourceSpecError, match=told):
+    with pytest.raises(SourceSpecError, match=reported):
         open_table(str(table))
     for wider in (tmp_path / "lake", table / "data" / "*.parquet", table / "*" / "*.parquet"):
         with pytest.raises(SourceSpecError, match="to that folder"):

@@ -57,7 +57,7 @@ def test_movietweetings_needs_no_companions(tmp_path: Path) -> None:
     assert [row["movie_id"] for row in found] == ["1408101", "0054890"]
 
 
-def test_a_folder_of_several_rating_files_is_refused(tmp_path: Path) -> None:
+def test_a_folder_of_several_rating_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.dat").write_text("1::1::1::1\n")
     (tmp_path / "b.dat").write_text("1::1::1::1\n")
     with pytest.raises(SourceError, match="several files match"):

@@ -10,7 +10,7 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
-from trilith.ingest.sources.parts import Part
+from trilith.ingest.sources.parts import FilePart
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import title_of
 
@@ -29,7 +29,7 @@ def source(
     found = FileSource(
         find_files(str(folder)), OrderedReader(plain, "ts", TIME) if is_sorted else plain
     )
-    found.go_on(learned, newest_s * 1_000_000)
+    found.resume(learned, newest_s * 1_000_000)
     found.recognise(learned)
     return found
 
@@ -69,7 +69,7 @@ def test_positions_in_the_whole_file_go_on_rightly(tmp_path: Path) -> None:
     """Versions before sorted all there was, and called the partition after the file."""
     write(tmp_path, [30, 10, 20])
     [name] = source(tmp_path, {}, is_sorted=False).partitions()
-    assert Part.named(name).is_whole
+    assert FilePart.named(name).is_whole
     was_killed = source(tmp_path, {name: 2}, newest_s=20)
     assert left(was_killed, {name: 2}) == [[30]]
     write(tmp_path, [30, 10, 20, 25, 5])

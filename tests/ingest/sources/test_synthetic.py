@@ -169,7 +169,7 @@ def test_draws_have_the_moments_they_should() -> None:
         {"item_life_s": 0.0},
     ],
 )
-def test_impossible_streams_are_refused(spec: dict[str, float]) -> None:
+def test_impossible_streams_are_rejected(spec: dict[str, float]) -> None:
     with pytest.raises(SourceSpecError):
         ClickStreamSpec(**spec)  # type: ignore[arg-type]
 

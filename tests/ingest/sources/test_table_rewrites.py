@@ -25,7 +25,8 @@ from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.row_values import among, row_hashes
 from trilith.ingest.sources.tables.source import TableSource
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.job.stream import passes
 from trilith.model.event_time import EventTimeSpec
 
@@ -143,12 +144,12 @@ class Runs:
     def run(self, most: int = 1_000) -> list[int]:
         """Train on up to `most` records of each partition, and return their IDs."""
         coordinator, workers = self.open(), [self.open(), self.open()]
-        coordinator.go_on(self.positions, (BEGIN_S + max(self.trained, default=0)) * 1_000_000)
+        coordinator.resume(self.positions, (BEGIN_S + max(self.trained, default=0)) * 1_000_000)
         self.notes = coordinator.recognise(self.positions)
         found = []
         for number, name in enumerate(coordinator.partitions()):
             worker, begin = workers[number % 2], self.positions.get(name, 0)
-            worker.go_on(self.positions, None)
+            worker.resume(self.positions, None)
             for chunk in worker.read(name, begin):
                 consistent(chunk)
                 self.positions[name] = min(chunk.span.end, begin + most)
@@ -221,7 +222,7 @@ def test_new_rows_are_found_after_maintenance(
     for step in steps:
         getattr(lake, step)()
     first = runs.run(most=12)
-    assert not timed or not any("again" in note for note in runs.notes)
+    assert not timed or not any("again" in record for record in runs.notes)
     assert sorted([*first, *runs.run()]) == list(range(30, 36))
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.worker.streams import TIMED, timed_source
 from trilith.base.clock import ManualClock
-from trilith.ingest.stream.event_times import Context, timed
+from trilith.ingest.stream.event_times import TimeContext, timed
 from trilith.ingest.stream.events import NO_TIME, EventChunk, quiet_chunk, replaced
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import Span
@@ -40,19 +40,19 @@ def judged(
     begin: int = 0,
     live: bool = False,
     now_us: int = NOW,
-    tally: Sequence[str] | None = None,
+    counter: Sequence[str] | None = None,
 ) -> I64:
     """Return the times as timed() yields them. A live partition is quiet after each chunk."""
 
     def read(offset: int) -> Iterator[EventChunk]:
         for at in range(offset, len(times), chunk):
             end = min(at + chunk, len(times))
-            columns = {"ts": times[at:end], **({"tally": tally[at:end]} if tally else {})}
+            columns = {"ts": times[at:end], **({"tally": counter[at:end]} if counter else {})}
             yield EventChunk(Span("p", at, end), np.arange(at, end), pa.record_batch(columns))
             if live:
                 yield quiet_chunk("p", end)
 
-    context = Context(lambda: now_us, lambda: times[:16])
+    context = TimeContext(lambda: now_us, lambda: times[:16])
     return np.concatenate([one.event_ts_us for one in timed(read, begin, TIMED, 30 * DAY, context)])
 
 
@@ -146,12 +146,12 @@ def test_ordinary_logs_keep_all_their_times(name: str) -> None:
     assert wrong(judged(ordinary_logs()[name])) == []
 
 
-def test_tallies_are_compared_with_tallies() -> None:
-    is_tally = np.arange(2_000) % 10 == 0
-    times = log(2_000) - ~is_tally * DAY
+def test_counters_are_compared_with_counters() -> None:
+    is_counter = np.arange(2_000) % 10 == 0
+    times = log(2_000) - ~is_counter * DAY
     times[1_000] += 2 * HOUR
-    tally = np.where(is_tally, "shown", "not").tolist()
-    assert wrong(judged(times, tally=tally)) == [1_000]
+    counter = np.where(is_counter, "shown", "not").tolist()
+    assert wrong(judged(times, counter=counter)) == [1_000]
 
 
 def reasons(values: list[int], unit: str) -> list[str]:

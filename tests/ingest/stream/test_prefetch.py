@@ -112,6 +112,6 @@ def test_closing_does_not_wait_for_a_source_that_blocks(caplog: pytest.LogCaptur
     assert list(ahead) == []
 
 
-def test_a_depth_of_zero_is_refused() -> None:
+def test_a_depth_of_zero_is_rejected() -> None:
     with pytest.raises(ValueError, match="at least 1"):
         Prefetcher(iter([1]), 0)

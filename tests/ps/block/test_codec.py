@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
 from trilith.base.errors import BlockError, CorruptBlockError, ForeignBlockError, ShapeError
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
 from trilith.ps.block.codec import MAGIC, VERSION, decode_block, encode_block
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def make_block(seed: int = 1, rows: int = 5, width: int = 3, state_width: int = 
         },
         after=Cursor(40, 2),
         owners={"p1": 4, "p0": 0},
-        tallies={"users": TableTally(1, 2, 3, 4)},
+        counters={"users": TableCounter(1, 2, 3, 4)},
         pushes_applied=7,
         pushes_repeated=8,
     )
@@ -229,7 +229,7 @@ def test_another_version_is_foreign_and_says_which() -> None:
         decode_block(sealed(header_of(make_block()), version=99))
 
 
-def test_arrays_that_disagree_are_refused_when_encoding() -> None:
+def test_arrays_that_disagree_are_rejected_when_encoding() -> None:
     block = make_block()
     users = dataclasses.replace(block.tables["users"], last_seen_s=np.zeros(1, np.uint32))
     with pytest.raises(ShapeError, match="users"):

@@ -97,7 +97,7 @@ def test_memory_is_bounded_and_an_unbroken_tail_is_kept(
             assert len(held) <= max_blocks
 
 
-def test_a_block_that_skips_an_epoch_is_refused() -> None:
+def test_a_block_that_skips_an_epoch_is_rejected() -> None:
     log = filled(BlockLog(), 1, 2)
     for epoch in (2, 4):
         with pytest.raises(BlockGapError):
@@ -128,7 +128,7 @@ def test_a_base_is_no_block_of_the_log() -> None:
         BlockLog().append(make_block(1, base=True))
 
 
-def test_a_log_without_capacity_is_refused() -> None:
+def test_a_log_without_capacity_is_rejected() -> None:
     with pytest.raises(SpecError):
         BlockLog(max_bytes=0)
     with pytest.raises(SpecError):

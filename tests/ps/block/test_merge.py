@@ -145,7 +145,7 @@ def test_a_reconfigured_filter_replaces_the_one_before() -> None:
     assert_same(merged.filters["users"], block.filters["users"])
 
 
-def test_blocks_that_are_not_consecutive_are_refused() -> None:
+def test_blocks_that_are_not_consecutive_are_rejected() -> None:
     one, two, three = (make_block(epoch) for epoch in (1, 2, 3))
     assert merge_blocks([one]) is one
     for wrong, error in (

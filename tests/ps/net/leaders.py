@@ -15,7 +15,7 @@ from trilith.ps.block.merge import merge_blocks
 from trilith.ps.net.selection import Selection, selected
 from trilith.ps.routing_table import Leader, RoutingTable
 from trilith.ps.shard import Shard
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import acquire_lease
@@ -157,15 +157,15 @@ class Leaders:
     def tell(self) -> RoutingTable:
         """A new version of the routing table."""
         self._version += 1
-        told: list[Leader | None] = []
+        reported: list[Leader | None] = []
         for number, leader in enumerate(self.leaders):
             if leader is None:
-                told.append(None)
+                reported.append(None)
                 continue
             address = f"here:{number}:{id(leader)}"
             self._by_address[address] = leader
-            told.append(Leader(number, address, leader.shard.cursor.generation))
-        self.routing_table = RoutingTable((1, self._version), tuple(told))
+            reported.append(Leader(number, address, leader.shard.cursor.generation))
+        self.routing_table = RoutingTable((1, self._version), tuple(reported))
         return self.routing_table
 
     def connect(self, leader: Leader, shards: int) -> Connection:
@@ -212,7 +212,7 @@ class Leaders:
         """None that leads can be reached, though all go on."""
         self._reach(reachable=False)
 
-    def mend(self) -> None:
+    def fix(self) -> None:
         """All that lead can be reached again."""
         self._reach(reachable=True)
 
@@ -233,7 +233,7 @@ class Leaders:
         had come so far.
         """
         lost = self._lost.pop(number)
-        manifest = Catalog(self.location).newest_whole()
+        manifest = CheckpointCatalog(self.location).newest_intact()
         if manifest is None:
             shard = Shard(self.specs[number])
         else:

@@ -35,7 +35,7 @@ def stored_blocks(leaders: Leaders, *, with_state: bool = False) -> StoredBlocks
         model="m",
         clock=SystemClock(),
         with_state=with_state,
-        look_every_s=0.0,
+        poll_every_s=0.0,
     )
 
 
@@ -53,7 +53,7 @@ class Reader:
         )
         delays = RetryDelays(first_s=0.005, max_s=0.02)
         self.follower = Follower(self.replica, self.feed, poll_s=poll_s, delays=delays)
-        self.feed.when_news(self.follower.wake)
+        self.feed.on_new_block(self.follower.wake)
         self.follower.start()
 
     def close(self) -> None:

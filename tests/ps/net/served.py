@@ -44,16 +44,18 @@ class ConcurrentShard:
         self.gate = threading.Event()
         self.gate.set()
         self.pushed: list[Push] = []
-        self.asked: list[Call] = []
+        self.requested: list[Call] = []
         self._shards = shards
         self._lock = threading.Lock()
 
-    def check(self, shard: int, shards: int, asked: Call, generation: int | None = None) -> None:
+    def check(
+        self, shard: int, shards: int, requested: Call, generation: int | None = None
+    ) -> None:
         del generation
-        self.asked.append(asked)
-        leads = self.leading or asked not in LEADERS_CALLS
+        self.requested.append(requested)
+        leads = self.leading or requested not in LEADERS_CALLS
         if (shard, shards) != (self.shard.spec.shard, self._shards) or not leads:
-            raise NotLeadingError("here", asked, f"holds shard {self.shard.spec.shard}")
+            raise NotLeadingError("here", requested, f"holds shard {self.shard.spec.shard}")
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
         with self._lock:

@@ -36,7 +36,7 @@ def test_a_certificate_of_another_job_opens_nothing(held: ConcurrentShard) -> No
             assert handle.positions() == {}
 
 
-def test_a_token_that_fits_in_no_header_is_refused(held: ConcurrentShard) -> None:
+def test_a_token_that_fits_in_no_header_is_rejected(held: ConcurrentShard) -> None:
     for token in ("", "a\nb", "é"):
         with pytest.raises(SpecError, match="ASCII"):
             ShardDataServer(held, token=token)

@@ -148,7 +148,7 @@ def test_leaders_are_followed_over_the_network() -> None:
         feed = LeaderFeed(routing_table, lambda *_: remote(server))
         replica = replica_of([spec], ManualClock())
         follower = Follower(replica, feed, poll_s=3600.0)
-        feed.when_news(follower.wake)
+        feed.on_new_block(follower.wake)
         with follower:
             assert replica.wait_ready(DEADLINE_S)
             for step in range(1, 4):
@@ -168,7 +168,7 @@ def test_leaders_are_followed_over_the_network() -> None:
         feed.close()
 
 
-def test_older_routing_tables_and_other_numbers_of_shards_are_refused(leaders: Leaders) -> None:
+def test_older_routing_tables_and_other_numbers_of_shards_are_rejected(leaders: Leaders) -> None:
     with reading(leaders) as reader:
         old = leaders.routing_table
         new = leaders.tell()

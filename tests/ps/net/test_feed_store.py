@@ -63,7 +63,7 @@ def test_the_store_leads_on_from_within_a_block_while_leaders_are_cut_off(
         until(lambda: set(reader.feed.status().faults) == {0, 1})
         leaders.learn(1)
         leaders.seal()
-        leaders.mend()
+        leaders.fix()
         reader.wait_for(leaders)
         assert_equal(reader.replica, leaders)
         until(lambda: not reader.feed.status().faults)
@@ -80,7 +80,7 @@ def test_blocks_that_a_leader_forgot_come_from_the_store(leaders: Leaders) -> No
             leaders.seal()
         reader.feed.close()  # as if it had hung all the while
         leaders.save()
-        leaders.mend()
+        leaders.fix()
         again = LeaderFeed(
             leaders.tell(), leaders.connect, store=stored_blocks(leaders), wait_s=WAIT_S
         )
@@ -94,7 +94,7 @@ def test_blocks_that_a_leader_forgot_come_from_the_store(leaders: Leaders) -> No
         assert_equal(reader.replica, leaders)
 
 
-def test_nothing_of_the_store_is_given_before_a_pause_is_made_up_for(leaders: Leaders) -> None:
+def test_nothing_of_the_store_is_given_before_a_pause_is_synthetic_for(leaders: Leaders) -> None:
     leaders.learn(3)
     leaders.save()
     with reading(leaders) as reader:
@@ -108,7 +108,7 @@ def test_nothing_of_the_store_is_given_before_a_pause_is_made_up_for(leaders: Le
         for _ in range(3):
             assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
         assert reader.has(stood)
-        leaders.mend()
+        leaders.fix()
         reader.wait_for(leaders)
         assert reader.feed.status().counts.blocks_from_store == 0
 

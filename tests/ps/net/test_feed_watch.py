@@ -8,7 +8,7 @@ from tests.conditions import until
 from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.net import feed_watch
-from trilith.ps.net.feed_watch import Watch
+from trilith.ps.net.feed_watch import BlockPrefetcher
 
 pytestmark = pytest.mark.system
 
@@ -36,7 +36,7 @@ def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
         source.faults.append(watch.fault)
         source.looked += 1
 
-    watch = Watch(1, source.read, lambda: None, wait_s=0.0, on_moved=look_up)
+    watch = BlockPrefetcher(1, source.read, lambda: None, wait_s=0.0, on_moved=look_up)
     watch.start(Cursor(1, 1))
     until(lambda: source.looked >= source._after and watch.fault is None, "it answers again")
     watch.stop()

@@ -68,11 +68,11 @@ def test_a_small_message_that_unpacks_to_a_large_one_takes_no_memory_without_the
         assert process.stdout is not None
         with raw_channel(process.stdout.readline().strip()) as channel:
             before_kb = peak_kb()
-            with pytest.raises(grpc.RpcError) as refused:
+            with pytest.raises(grpc.RpcError) as rejected:
                 channel.unary_unary(connection.path(connection.PULL))(
                     bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
                 )
-        assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED
+        assert rejected.value.code() is grpc.StatusCode.UNAUTHENTICATED
         assert peak_kb() - before_kb < 32 << 10
     finally:
         process.kill()

@@ -18,8 +18,8 @@ from trilith.base.errors import CorruptMessageError, PsError, ShapeError, StaleG
 from trilith.ps.block.block import Cursor
 from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net import messages
-from trilith.ps.net.messages import Asked
-from trilith.ps.net.wire import MAGIC, VERSION, Kind, seal_message
+from trilith.ps.net.messages import TargetShard
+from trilith.ps.net.wire import MAGIC, VERSION, MessageKind, seal_message
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ _U63 = (1 << 63) - 1
 numbers = st.integers(0, _U63)
 times = st.integers(-_U63, _U63)
 names = st.text(max_size=8)
-askers = st.builds(Asked, numbers, st.integers(1, _U63), st.none() | numbers)
+askers = st.builds(TargetShard, numbers, st.integers(1, _U63), st.none() | numbers)
 sizes = st.integers(0, 5)
 
 
@@ -100,66 +100,67 @@ def same(found: Any, expected: Any) -> bool:
 
 
 @given(askers, pushes())
-def test_any_push_survives_its_bytes(asked: Asked, push: Push) -> None:
-    found_asked, found = messages.read_push_request(messages.push_request(asked, push))
-    assert found_asked == asked
+def test_any_push_survives_its_bytes(requested: TargetShard, push: Push) -> None:
+    found_asked, found = messages.read_push_request(messages.push_request(requested, push))
+    assert found_asked == requested
     assert same(found, push)
 
 
 @given(askers, st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
 def test_any_pull_survives_its_bytes(
-    asked: Asked, wanted: dict[str, list[int]], dense: bool
+    requested: TargetShard, wanted: dict[str, list[int]], dense: bool
 ) -> None:
     fids = {table: np.array(some, dtype=np.uint64) for table, some in wanted.items()}
-    data = messages.pull_request(asked, fids, dense=dense)
+    data = messages.pull_request(requested, fids, dense=dense)
     found_asked, found, found_dense = messages.read_pull_request(data)
-    assert (found_asked, found_dense) == (asked, dense)
+    assert (found_asked, found_dense) == (requested, dense)
     assert same(found, fids)
 
 
 @given(answers())
 def test_anything_pulled_survives_its_bytes(pulled: Pulled) -> None:
-    assert same(messages.read_pulled_answer(messages.pulled_answer(pulled)), pulled)
+    assert same(messages.read_pulled_response(messages.pulled_response(pulled)), pulled)
 
 
 @given(askers, st.dictionaries(names, numbers), numbers, numbers, numbers)
 def test_all_small_messages_survive_their_bytes(
-    asked: Asked, owners: dict[str, int], epoch: int, generation: int, wait_ms: int
+    requested: TargetShard, owners: dict[str, int], epoch: int, generation: int, wait_ms: int
 ) -> None:
-    fence = messages.fence_request(asked, owners)
-    assert messages.read_fence_request(fence) == (asked, owners)
-    assert messages.read_positions_request(messages.positions_request(asked)) == asked
-    assert messages.read_positions_answer(messages.positions_answer(owners)) == owners
-    assert messages.read_base_request(messages.base_request(asked)) == (asked, None)
+    fence = messages.fence_request(requested, owners)
+    assert messages.read_fence_request(fence) == (requested, owners)
+    assert messages.read_positions_request(messages.positions_request(requested)) == requested
+    assert messages.read_positions_response(messages.positions_response(owners)) == owners
+    assert messages.read_base_request(messages.base_request(requested)) == (requested, None)
     after = Cursor(epoch, generation)
-    read = messages.read_request(asked, after, wait_ms)
-    assert messages.read_read_request(read) == (asked, after, wait_ms, None)
-    assert messages.read_block_answer(messages.block_answer(epoch)) == epoch
-    receipt = PushReceipt(applied=bool(epoch & 1), rows_created=epoch, rows_refused=generation)
-    assert messages.read_receipt_answer(messages.receipt_answer(receipt)) == receipt
-    messages.read_fenced_answer(messages.fenced_answer())
+    read = messages.read_request(requested, after, wait_ms)
+    assert messages.read_read_request(read) == (requested, after, wait_ms, None)
+    assert messages.read_block_response(messages.block_response(epoch)) == epoch
+    receipt = PushReceipt(applied=bool(epoch & 1), rows_created=epoch, rows_rejected=generation)
+    assert messages.read_receipt_response(messages.receipt_response(receipt)) == receipt
+    messages.read_fenced_response(messages.fenced_response())
 
 
 ROWS = RowGradients(
     np.arange(5, dtype=np.uint64), np.ones((5, 3), np.float32), np.ones(5, np.uint32)
 )
 PUSH = messages.push_request(
-    Asked(0, 1), Push((Span("p", 0, 5),), 1, rows={"t": ROWS}, dense={"b": np.ones(3, np.float32)})
+    TargetShard(0, 1),
+    Push((Span("p", 0, 5),), 1, rows={"t": ROWS}, dense={"b": np.ones(3, np.float32)}),
 )
-READERS: dict[Kind, Callable[[bytes], object]] = {
-    Kind.PULL: messages.read_pull_request,
-    Kind.PUSH: messages.read_push_request,
-    Kind.FENCE: messages.read_fence_request,
-    Kind.POSITIONS: messages.read_positions_request,
-    Kind.READ: messages.read_read_request,
-    Kind.BASE: messages.read_base_request,
-    Kind.READ_SELECTED: messages.read_read_request,
-    Kind.BASE_SELECTED: messages.read_base_request,
-    Kind.PULLED: messages.read_pulled_answer,
-    Kind.RECEIPT: messages.read_receipt_answer,
-    Kind.FENCED: messages.read_fenced_answer,
-    Kind.REACHED: messages.read_positions_answer,
-    Kind.BLOCK: messages.read_block_answer,
+READERS: dict[MessageKind, Callable[[bytes], object]] = {
+    MessageKind.PULL: messages.read_pull_request,
+    MessageKind.PUSH: messages.read_push_request,
+    MessageKind.FENCE: messages.read_fence_request,
+    MessageKind.POSITIONS: messages.read_positions_request,
+    MessageKind.READ: messages.read_read_request,
+    MessageKind.BASE: messages.read_base_request,
+    MessageKind.READ_SELECTED: messages.read_read_request,
+    MessageKind.BASE_SELECTED: messages.read_base_request,
+    MessageKind.PULLED: messages.read_pulled_response,
+    MessageKind.RECEIPT: messages.read_receipt_response,
+    MessageKind.FENCED: messages.read_fenced_response,
+    MessageKind.REACHED: messages.read_positions_response,
+    MessageKind.BLOCK: messages.read_block_response,
 }
 
 
@@ -181,12 +182,12 @@ def test_a_message_cut_anywhere_or_grown_is_found() -> None:
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(max_size=100))
-def test_no_bytes_do_worse_than_be_refused(kind: Kind, data: bytes) -> None:
+def test_no_bytes_do_worse_than_be_rejected(kind: MessageKind, data: bytes) -> None:
     with pytest.raises(CorruptMessageError):
         READERS[kind](data)
 
 
-def forged(kind: Kind, head: bytes, body: bytes) -> bytes:
+def forged(kind: MessageKind, head: bytes, body: bytes) -> bytes:
     """A message of any content whose checksum is right."""
     pad = -(16 + len(head)) % 8
     prelude = struct.pack("<2sBBIQ", MAGIC, VERSION, kind, len(head), len(body))
@@ -207,15 +208,15 @@ anything = st.recursive(
 
 
 @given(st.sampled_from(sorted(READERS)), st.lists(anything, max_size=8), st.binary(max_size=64))
-def test_a_whole_message_that_makes_no_sense_is_refused(
-    kind: Kind, head: list[object], body: bytes
+def test_a_whole_message_that_makes_no_sense_is_rejected(
+    kind: MessageKind, head: list[object], body: bytes
 ) -> None:
     with suppress(CorruptMessageError):
         READERS[kind](forged(kind, msgpack.packb(head), body))
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(max_size=40), st.binary(max_size=64))
-def test_a_head_that_is_no_msgpack_is_refused(kind: Kind, head: bytes, body: bytes) -> None:
+def test_a_head_that_is_no_msgpack_is_rejected(kind: MessageKind, head: bytes, body: bytes) -> None:
     with suppress(CorruptMessageError):
         READERS[kind](forged(kind, head, body))
 
@@ -231,20 +232,22 @@ def test_a_head_that_is_no_msgpack_is_refused(kind: Kind, head: bytes, body: byt
         [["t", -1, 1]],
     ],
 )
-def test_sizes_that_the_bytes_do_not_bear_out_are_refused(tables: list[object]) -> None:
+def test_sizes_that_the_bytes_do_not_bear_out_are_rejected(tables: list[object]) -> None:
     with pytest.raises(CorruptMessageError):
-        messages.read_pulled_answer(seal_message(Kind.PULLED, [tables, []]))
+        messages.read_pulled_response(seal_message(MessageKind.PULLED, [tables, []]))
     head = [0, 1, ["p", 0, 1], 0, None, 0, tables, []]
     with pytest.raises(CorruptMessageError):
-        messages.read_push_request(seal_message(Kind.PUSH, head))
+        messages.read_push_request(seal_message(MessageKind.PUSH, head))
 
 
-def test_a_span_that_ends_before_it_begins_is_refused() -> None:
+def test_a_span_that_ends_before_it_begins_is_rejected() -> None:
     with pytest.raises(CorruptMessageError):
-        messages.read_push_request(seal_message(Kind.PUSH, [0, 1, ["p", 2, 1], 0, None, 0, [], []]))
+        messages.read_push_request(
+            seal_message(MessageKind.PUSH, [0, 1, ["p", 2, 1], 0, None, 0, [], []])
+        )
 
 
-def test_another_version_is_refused_by_name() -> None:
+def test_another_version_is_rejected_by_name() -> None:
     other = bytearray(PUSH)
     other[2] = VERSION + 1
     with pytest.raises(CorruptMessageError, match="the same release"):
@@ -262,15 +265,15 @@ def test_arrays_of_the_wrong_kind_are_not_sent() -> None:
         RowGradients(fids, grads[:, 0], counts),
     ):
         with pytest.raises(ShapeError):
-            messages.push_request(Asked(0, 1), Push((Span("p", 0, 1),), 0, rows={"t": rows}))
+            messages.push_request(TargetShard(0, 1), Push((Span("p", 0, 1),), 0, rows={"t": rows}))
     with pytest.raises(ShapeError):
-        messages.push_request(Asked(0, 1), Push((Span("p", 0, 1 << 70),), 0))
+        messages.push_request(TargetShard(0, 1), Push((Span("p", 0, 1 << 70),), 0))
 
 
 def test_strided_arrays_arrive_in_order() -> None:
     grads = np.arange(30, dtype=np.float32).reshape(3, 10).T[::2]
     push = Push((Span("p", 0, 1),), 0, rows={"t": RowGradients(ROWS.fids, grads, ROWS.counts)})
-    _, found = messages.read_push_request(messages.push_request(Asked(0, 1), push))
+    _, found = messages.read_push_request(messages.push_request(TargetShard(0, 1), push))
     assert np.array_equal(found.rows["t"].grads, grads)
 
 
@@ -288,18 +291,18 @@ def every_error() -> list[PsError]:
 @pytest.mark.parametrize("error", every_error(), ids=lambda error: type(error).__name__)
 def test_errors_cross_with_their_facts(error: PsError) -> None:
     with pytest.raises(PsError) as raised:
-        messages.read_receipt_answer(messages.refusal(error))
+        messages.read_receipt_response(messages.rejection(error))
     assert type(raised.value) is type(error)
     assert str(raised.value) == str(error)
     assert vars(raised.value) == vars(error)
 
 
-def test_a_refusal_is_an_answer_of_any_kind() -> None:
-    refused = messages.refusal(StaleGenerationError("p", 3, 2))
+def test_a_rejection_is_an_answer_of_any_kind() -> None:
+    rejected = messages.rejection(StaleGenerationError("p", 3, 2))
     for kind, read in READERS.items():
-        if kind >= Kind.PULLED:
+        if kind >= MessageKind.PULLED:
             with pytest.raises(StaleGenerationError):
-                read(refused)
+                read(rejected)
         else:
             with pytest.raises(CorruptMessageError):
-                read(refused)
+                read(rejected)

@@ -76,7 +76,7 @@ def test_a_client_asks_every_shard_once_for_rows_and_dense_variables() -> None:
             for number, data in enumerate(held)
         ]
         RoutingClient(handles).begin_pull(EVERYTHING, dense=True).result()
-    assert [data.asked for data in held] == [["pull"], ["pull"]]
+    assert [data.requested for data in held] == [["pull"], ["pull"]]
 
 
 def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
@@ -87,15 +87,15 @@ def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
     assert not (again["factors"] == 7).any()
 
 
-def test_pushes_under_way_are_applied_in_the_order_begun(
+def test_pushes_in_flight_are_applied_in_the_order_begun(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     pushes = [make_push(3, k * 10, k * 10 + 10) for k in range(40)]
-    under_way = [handle.begin_push(push) for push in pushes]
+    in_flight = [handle.begin_push(push) for push in pushes]
     # Collected elsewhere, and the last first.
     receipts: list[object] = []
     collecting = threading.Thread(
-        target=lambda: receipts.extend(one.result() for one in reversed(under_way))
+        target=lambda: receipts.extend(one.result() for one in reversed(in_flight))
     )
     collecting.start()
     collecting.join(DEADLINE_S)
@@ -154,32 +154,32 @@ def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
     held.gate.clear()
     push, expected = make_push(1, 0, 10), make()
     expected.push(push)
-    under_way = handle.begin_push(push)
+    in_flight = handle.begin_push(push)
     for part in push.rows.values():
         part.grads[...] = 9
     held.gate.set()
-    under_way.result()
+    in_flight.result()
     assert held.shard.digest() == expected.digest()
 
 
-def test_a_refused_push_takes_those_behind_it_along_and_nothing_else(
+def test_a_rejected_push_takes_those_behind_it_along_and_nothing_else(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     held.gate.clear()
     good = handle.begin_push(make_push(1, 0, 10))
-    refused = handle.begin_push(make_push(1, 20, 30))
+    rejected = handle.begin_push(make_push(1, 20, 30))
     behind = handle.begin_push(make_push(1, 10, 20))
     held.gate.set()
     assert good.result().applied
-    for under_way in (refused, behind):
+    for in_flight in (rejected, behind):
         with pytest.raises(PositionGapError) as raised:
-            under_way.result()
+            in_flight.result()
         assert (raised.value.expected, raised.value.begin) == (10, 20)
     assert held.positions() == {"p": 10}
     assert handle.push(make_push(1, 10, 20)).applied
 
 
-def test_every_refusal_of_a_shard_is_raised_as_itself(
+def test_every_rejection_of_a_shard_is_raised_as_itself(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     fids = np.arange(3, dtype=np.uint64)
@@ -199,9 +199,9 @@ def test_every_refusal_of_a_shard_is_raised_as_itself(
         handle.begin_push(Push((Span("p", 0, 1),), 0, dense={"b": np.full(4, np.inf, np.float32)}))
     many = np.arange(2_000, dtype=np.uint64)
     full = RowGradients(many, np.ones((2_000, 1), np.float32), np.ones(2_000, np.uint32))
-    with pytest.raises(TableFullError) as refused:
+    with pytest.raises(TableFullError) as rejected:
         handle.push(Push((Span("p", 0, 1),), 0, rows={"linear": full}))
-    assert (refused.value.table, refused.value.capacity_rows) == ("linear", 500)
+    assert (rejected.value.table, rejected.value.capacity_rows) == ("linear", 500)
     assert handle.positions() == {}
     assert held.shard.digest() == make().digest()
 

@@ -34,7 +34,7 @@ def test_one_that_no_longer_leads_still_hands_out_its_blocks(
     held.leading = False
     with pytest.raises(NotLeadingError) as raised:
         handle.push(make_push(1, 10, 20))
-    assert raised.value.asked == "push"
+    assert raised.value.requested == "push"
     assert [block.epoch for block in handle.read(Cursor(0, 0), 0.0)] == [1]
     assert handle.base().epoch == 1
 

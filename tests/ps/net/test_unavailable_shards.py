@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
-from tests.ports import refusing
+from tests.ports import rejecting
 from tests.processes import Forked
 from tests.ps.net import serving_process
 from tests.ps.net.served import (
@@ -29,7 +29,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.routing_table import Leader, RoutingTable
-from trilith.worker.connections import Connections
+from trilith.worker.connections import LeaderConnections
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -78,9 +78,9 @@ def test_one_that_does_not_answer_is_given_up_at_the_deadline(
     with closing(remote(server, deadline_s=0.3)) as handle:
         first = handle.begin_push(make_push(1, 0, 10))
         second = handle.begin_push(make_push(1, 10, 20))
-        for under_way in (second, first):
+        for in_flight in (second, first):
             with pytest.raises(ShardUnavailableError, match=r"0\.3 s"):
-                under_way.result()
+                in_flight.result()
         assert clock.monotonic_s() - begin_s < DEADLINE_S / 2
         assert handle.is_unavailable
         held.gate.set()
@@ -88,7 +88,7 @@ def test_one_that_does_not_answer_is_given_up_at_the_deadline(
         assert not handle.is_unavailable
 
 
-def test_closing_ends_what_is_under_way(held: ConcurrentShard, server: ShardDataServer) -> None:
+def test_closing_ends_what_is_in_flight(held: ConcurrentShard, server: ShardDataServer) -> None:
     held.gate.clear()
     handle = remote(server)
     push = handle.begin_push(make_push(1, 0, 10))
@@ -128,9 +128,9 @@ def test_the_end_of_a_process_is_noticed_within_the_deadline(end: signal.Signals
                 handle.begin_push(make_push(1, 10, 20)),
                 handle.begin_pull(EVERYTHING, dense=True),
             )
-            for under_way in (push, pull):
+            for in_flight in (push, pull):
                 with pytest.raises(ShardUnavailableError):
-                    under_way.result()
+                    in_flight.result()
             # A process that hangs as a machine would that is gone: told by its silence.
             assert clock.monotonic_s() - begin_s < DEADLINE_S / 2
     finally:
@@ -152,7 +152,7 @@ def test_a_process_that_came_back_is_found_again(held: ConcurrentShard) -> None:
             assert not handle.is_unavailable
 
 
-def test_a_port_that_is_taken_is_refused(server: ShardDataServer, held: ConcurrentShard) -> None:
+def test_a_port_that_is_taken_is_rejected(server: ShardDataServer, held: ConcurrentShard) -> None:
     port = int(server.address.rpartition(":")[2])
     with pytest.raises(SpecError, match="port"):
         ShardDataServer(held, token=TOKEN, port=port).start()
@@ -176,7 +176,7 @@ def test_the_first_call_waits_for_a_process_that_is_slow_to_accept_it() -> None:
 def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         leader = Leader(0, f"127.0.0.1:{silent.getsockname()[1]}", 1)
-        connections = Connections(
+        connections = LeaderConnections(
             lambda to, shards: RemoteShard(to.address, 0, shards, token=TOKEN, clock=SystemClock())
         )
         with connections.connecting([leader]) as (handle,):
@@ -189,8 +189,8 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
 
 
 def test_a_worker_knows_every_shard_that_did_not_answer(server: ShardDataServer) -> None:
-    leaders = [Leader(0, server.address, 1), Leader(1, refusing(), 1), Leader(2, refusing(), 1)]
-    connections = Connections(
+    leaders = [Leader(0, server.address, 1), Leader(1, rejecting(), 1), Leader(2, rejecting(), 1)]
+    connections = LeaderConnections(
         lambda to, _: RemoteShard(to.address, 0, 1, token=TOKEN, clock=SystemClock())
     )
     with closing(connections):

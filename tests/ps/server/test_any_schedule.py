@@ -115,9 +115,9 @@ def test_only_who_leads_takes_pulls_and_pushes(world: World) -> None:
     server.check(0, 1, "push")
     assert push(server, 1, 0)
     assert server.step_down(1).role == "following"
-    for asked in ("pull", "push", "positions", "fence"):
+    for requested in ("pull", "push", "positions", "fence"):
         with pytest.raises(NotLeadingError):
-            server.check(0, 1, asked)
+            server.check(0, 1, requested)
     with pytest.raises(NotLeadingError):
         server.positions()
     world.lead(server)
@@ -142,7 +142,7 @@ def test_leading_twice_at_one_generation_is_leading_once(world: World) -> None:
         server.lead(1, world.generation - 1, epoch=50)
 
 
-def test_a_command_of_an_earlier_term_is_refused(world: World) -> None:
+def test_a_command_of_an_earlier_term_is_rejected(world: World) -> None:
     server = world.started("a")
     push(server, 1, 0)
     assert server.step_down(5).role == "following"

@@ -69,7 +69,7 @@ def test_nothing_is_written_of_epochs_in_which_nothing_happened(world: World) ->
 
 
 @pytest.mark.parametrize("written", [False, True])
-def test_a_store_that_fails_is_made_up_for(
+def test_a_store_that_fails_is_synthetic_for(
     world: World, written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether the file was there before the store said that it was not, or was not."""

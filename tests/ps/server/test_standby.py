@@ -41,7 +41,7 @@ def test_whoever_leads_everything_is_learned_once(
     with tempfile.TemporaryDirectory() as folder:
         world = World(Path(folder))
         limits = ShardServerLimits(log_blocks=log_blocks)
-        leader, seats, step = world.started("seat-0", limits), 1, 0
+        leader, instances, step = world.started("seat-0", limits), 1, 0
         standby = world.standby("seat-1", leader, limits)
         for act in [*acts, "seal"]:
             match act:
@@ -63,17 +63,17 @@ def test_whoever_leads_everything_is_learned_once(
                         for again in range(leader.positions().get("p", 0), step):
                             assert push(leader, seed, again)
                 case "standby":
-                    seats += 1
+                    instances += 1
                     world.kill(standby)
-                    standby = world.standby(f"seat-{seats}", leader, limits)
+                    standby = world.standby(f"seat-{instances}", leader, limits)
                     joined(standby, world, leader)
                 case "die" | "change over":
                     caught_up(standby, world.sealed)
-                    seats += 1
+                    instances += 1
                     old, leader = leader, standby
                     if act == "die":
                         world.kill(old)
-                        old = world.server(f"seat-{seats}", limits)
+                        old = world.server(f"seat-{instances}", limits)
                     else:
                         old.step_down(1)
                     world.lead(leader)
@@ -101,12 +101,12 @@ def test_what_began_amid_an_epoch_does_not_lead_before_its_end(
     push(leader, 1, 0)
     has_begun, read = threading.Event(), leader.read
 
-    def note(after: Cursor, wait_s: float) -> list[Block]:
+    def record(after: Cursor, wait_s: float) -> list[Block]:
         if after == world.sealed:
             has_begun.set()
         return read(after, wait_s)
 
-    monkeypatch.setattr(leader, "read", note)
+    monkeypatch.setattr(leader, "read", record)
     standby = world.standby("b", leader)  # the leader's log does not reach back to the beginning
     assert has_begun.wait(DEADLINE_S)
     assert (standby.hello().cursor, standby.hello().positions) == (Cursor(0, 0), {})

@@ -27,7 +27,7 @@ def blocks_of(seed: int, pushes: list[bool]) -> list[Block]:
 
 
 def uncommitted(max_blocks: int = 1, max_bytes: int = 1 << 30) -> UncommittedBlocks:
-    return UncommittedBlocks(SealedBlock(make().standing(), {}), max_bytes, max_blocks)
+    return UncommittedBlocks(SealedBlock(make().current_header(), {}), max_bytes, max_blocks)
 
 
 def taken(held: UncommittedBlocks, after: Cursor) -> Shard:
@@ -98,7 +98,7 @@ def test_what_was_sealed_later_is_left_for_later() -> None:
     assert len(merged) == 4
 
 
-def test_a_block_that_does_not_follow_is_refused() -> None:
+def test_a_block_that_does_not_follow_is_rejected() -> None:
     held, blocks = uncommitted(), blocks_of(1, [True, True, True])
     held.add(blocks[0], {})
     with pytest.raises(BlockGapError):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta, TableTally
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
 from trilith.ps.store.base_format import row_bytes, section_ends
 from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.rows import BUCKETS, buckets_of, pick
@@ -90,7 +90,7 @@ def make_block(
         filters={"users": filter_delta(rng, 1 + epoch // 2, rng.integers(0, 64, 9).tolist())},
         after=after,
         owners={"p0": epoch // 2},
-        tallies={"users": TableTally(epoch, epoch * 2, 3, 4)},
+        counters={"users": TableCounter(epoch, epoch * 2, 3, 4)},
         pushes_applied=epoch * 7,
         pushes_repeated=epoch,
     )

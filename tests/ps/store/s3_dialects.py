@@ -20,12 +20,12 @@ WHEN = "Thu, 24 Dec 2026 05:00:00 GMT"
 class Dialect:
     """What a server does. condition: with If-None-Match: heed, ignore, or refuse.
 
-    refused: headers it does not know, by their beginnings. asks_for_checksum: as buckets that lock objects do.
+    rejected: headers it does not know, by their beginnings. asks_for_checksum: as buckets that lock objects do.
     answers: given in place of its own, once each: status and code of an error. before_put: called first.
     """
 
     condition: str = "heed"
-    refused: tuple[str, ...] = ()
+    rejected: tuple[str, ...] = ()
     asks_for_checksum: bool = False
     answers: list[tuple[int, str]] = field(default_factory=list)
     before_put: Callable[[str], None] = lambda _: None
@@ -61,7 +61,7 @@ def _handler(dialect: Dialect) -> type[BaseHTTPRequestHandler]:
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002
             pass
 
-        def answer(self, status: int, body: bytes = b"", **headers: str) -> None:
+        def respond(self, status: int, body: bytes = b"", **headers: str) -> None:
             self.send_response(status)
             for name, value in headers.items():
                 self.send_header(name.replace("_", "-"), value)
@@ -72,7 +72,7 @@ def _handler(dialect: Dialect) -> type[BaseHTTPRequestHandler]:
                 self.wfile.write(body)
 
         def fail(self, status: int, code: str, message: str = "no") -> None:
-            self.answer(
+            self.respond(
                 status,
                 f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode(),
                 Content_Type="application/xml",
@@ -88,7 +88,9 @@ def _handler(dialect: Dialect) -> type[BaseHTTPRequestHandler]:
                 dialect.puts += 1
                 if dialect.answers:
                     self.fail(*dialect.answers.pop(0))
-                elif any(header.startswith(dialect.refused) for header in given if dialect.refused):
+                elif any(
+                    header.startswith(dialect.rejected) for header in given if dialect.rejected
+                ):
                     self.fail(501, "NotImplemented", "A header you provided is not implemented")
                 elif condition and dialect.condition == "refuse":
                     self.fail(501, "NotImplemented", "If-None-Match is not implemented")
@@ -98,17 +100,17 @@ def _handler(dialect: Dialect) -> type[BaseHTTPRequestHandler]:
                     self.fail(412, "PreconditionFailed")
                 else:
                     dialect.files[name] = data
-                    self.answer(200, ETag='"no-md5"')
+                    self.respond(200, ETag='"no-md5"')
 
         def do_GET(self) -> None:
             url = urlsplit(self.path)
             query = parse_qs(url.query)
             if "list-type" in query:
-                self.answer(200, self.listing(url.path, query["prefix"][0]).encode())
+                self.respond(200, self.listing(url.path, query["prefix"][0]).encode())
             elif unquote(url.path) in dialect.files:
                 data = dialect.files[unquote(url.path)]
                 size = str(len(data))
-                self.answer(200, data, Content_Length=size, ETag='"no-md5"', Last_Modified=WHEN)
+                self.respond(200, data, Content_Length=size, ETag='"no-md5"', Last_Modified=WHEN)
             else:
                 self.fail(404, "NoSuchKey")
 

@@ -69,7 +69,7 @@ def test_own_checkpoints_go_when_their_time_has_passed_whatever_the_clock_is_set
         clock.pass_s(seconds)
         clock.step_s(step_s)
         manifests.append(make_manifest(epoch, [], created_us=clock.now_us()))
-        ages.note(manifests[-1])
+        ages.record(manifests[-1])
         made_s[epoch] = clock.elapsed_s
         old = [at for at in made_s if at != epoch and clock.elapsed_s - made_s[at] > LIMIT_S]
         assert pruned(manifests, clock, ages)[0] == old
@@ -83,7 +83,7 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
     for epoch in range(1, 101):
         clock.pass_s(1)
         kept = [*kept[-4:], make_manifest(epoch, [], created_us=clock.now_us())]
-        ages.note(kept[-1])
+        ages.record(kept[-1])
         inventory = Inventory(manifests={each.at: each for each in kept})
         plan(inventory, KeepSection(age_s=age_s), now_us=clock.now_us(), ages=ages)
     assert len(ages) == len(kept)

@@ -10,7 +10,7 @@ import pytest
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import Inventory, names_of, newest_first
 from trilith.ps.store.manifest import (
     Manifest,
@@ -45,7 +45,7 @@ def test_checkpoints_are_listed_newest_last_with_their_sizes(location: Location)
     location.write(
         "snapshots/good.snapshot", [encode_snapshot(Snapshot("good", 1, make_manifest(2)))]
     )
-    checkpoints = Catalog(location).checkpoints()
+    checkpoints = CheckpointCatalog(location).checkpoints()
     assert [checkpoint.at.epoch for checkpoint in checkpoints] == [1, 2, 3, 5]
     assert [checkpoint.bytes_to_read for checkpoint in checkpoints] == [20, 40, 60, 30]
     assert [checkpoint.pinned_by for checkpoint in checkpoints] == [(), ("good",), (), ()]
@@ -53,16 +53,16 @@ def test_checkpoints_are_listed_newest_last_with_their_sizes(location: Location)
     assert [checkpoint.shards for checkpoint in checkpoints] == [2, 2, 2, 1]
     assert checkpoints[1].rows == 5
     location.delete([block_name(1, Cursor(1, 1))])
-    checkpoints = Catalog(location).checkpoints()
+    checkpoints = CheckpointCatalog(location).checkpoints()
     assert [checkpoint.missing_files for checkpoint in checkpoints] == [1, 1, 1, 0]
     assert [checkpoint.bytes_to_read for checkpoint in checkpoints] == [10, 30, 50, 30]
 
 
 @pytest.mark.system
 def test_a_catalog_sees_new_and_deleted_checkpoints(location: Location) -> None:
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     assert catalog.checkpoints() == []
-    assert catalog.newest_whole() is None
+    assert catalog.newest_intact() is None
     put(location, make_manifest(1), make_manifest(2))
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1, 2]
     location.delete([manifest_name(Cursor(1, 1))])
@@ -72,11 +72,11 @@ def test_a_catalog_sees_new_and_deleted_checkpoints(location: Location) -> None:
 @pytest.mark.system
 def test_a_manifest_is_read_in_full(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2), make_manifest(2, generation=2))
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     catalog.checkpoints()
     assert catalog.read(Cursor(2, 1)) == make_manifest(2)
     assert catalog.read_epoch(2) == make_manifest(2, generation=2)
-    newest = catalog.newest_whole()
+    newest = catalog.newest_intact()
     assert newest == make_manifest(2, generation=2)
     assert newest.worker == b"\0worker"
 
@@ -84,12 +84,12 @@ def test_a_manifest_is_read_in_full(location: Location) -> None:
 @pytest.mark.system
 def test_an_epoch_without_a_checkpoint_names_the_nearest(location: Location) -> None:
     with pytest.raises(NoCheckpointError, match="none at all"):
-        Catalog(location).read_epoch(3)
+        CheckpointCatalog(location).read_epoch(3)
     put(location, make_manifest(2), make_manifest(5), make_manifest(9))
     with pytest.raises(NoCheckpointError, match="the nearest are 2 and 5"):
-        Catalog(location).read_epoch(3)
+        CheckpointCatalog(location).read_epoch(3)
     with pytest.raises(NoCheckpointError, match="the nearest is 9"):
-        Catalog(location).read(Cursor(12, 1))
+        CheckpointCatalog(location).read(Cursor(12, 1))
 
 
 @pytest.mark.system
@@ -97,10 +97,10 @@ def test_a_damaged_manifest_is_skipped_and_reported(location: Location) -> None:
     put(location, make_manifest(1), make_manifest(2), make_manifest(3))
     name = manifest_name(Cursor(3, 1))
     location.write(name, [location.read(name)[:-1]])
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1, 2]
     assert list(catalog.faults()) == [name]
-    assert catalog.newest_whole() == make_manifest(2)
+    assert catalog.newest_intact() == make_manifest(2)
     assert catalog.newest_cursor() == Cursor(3, 1)
     with pytest.raises(CorruptFileError):
         catalog.read(Cursor(3, 1))
@@ -113,12 +113,12 @@ def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
         "snapshots/good.snapshot", [encode_snapshot(Snapshot("good", 1, make_manifest(2)))]
     )
     location.write(manifest_name(Cursor(2, 1)), [b"damaged"])
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1, 2]
     assert catalog.read_epoch(2) == make_manifest(2)
     location.delete([manifest_name(Cursor(2, 1))])
     assert catalog.read(Cursor(2, 1)) == make_manifest(2)
-    assert catalog.newest_whole() == make_manifest(2)
+    assert catalog.newest_intact() == make_manifest(2)
     location.write("snapshots/good.snapshot", [b"damaged"])
     assert [checkpoint.at.epoch for checkpoint in catalog.checkpoints()] == [1]
     assert list(catalog.faults()) == ["snapshots/good.snapshot"]
@@ -126,7 +126,7 @@ def test_a_snapshot_replaces_its_missing_manifest(location: Location) -> None:
 
 @pytest.mark.system
 def test_the_newest_cursor_is_the_highest_of_any_file(location: Location) -> None:
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     assert catalog.newest_cursor() == Cursor(0, 0)
     location.write(block_name(3, Cursor(7, 2)), [b"damaged"])
     assert catalog.newest_cursor() == Cursor(7, 2)
@@ -147,13 +147,13 @@ def test_a_late_commit_of_a_fenced_writer_is_older(location: Location) -> None:
         make_manifest(11, [chain(0, None, [11], 2)], generation=2),
         late,
     )
-    assert [checkpoint.at for checkpoint in Catalog(location).checkpoints()] == [
+    assert [checkpoint.at for checkpoint in CheckpointCatalog(location).checkpoints()] == [
         (10, 1),
         (12, 1),
         (11, 2),
     ]
     assert newest_first([Cursor(12, 1), Cursor(11, 2)])[0] == Cursor(11, 2)
-    newest = Catalog(location).newest_whole()
+    newest = CheckpointCatalog(location).newest_intact()
     assert newest is not None
     assert newest.at == Cursor(11, 2)
 
@@ -247,13 +247,13 @@ def test_the_newest_whole_checkpoint_avoids_damaged_files() -> None:
         (blocks(3) | based(2), 6),
         (blocks(3, 6) | based(2), 5),
     ]:
-        whole = found.newest_whole(damaged)
+        whole = found.newest_intact(damaged)
         assert whole is not None
         if damaged == blocks(3, 6) | based(2):
             assert whole.shards[0] == ShardChain(0, Cursor(5, 1), (), {"p0": 100})
         assert whole.at.epoch == epoch, damaged
-    assert found.newest_whole(blocks(1, 3, 6) | based(2, 5)) is None
-    before = found.newest_whole(set(), at_most=Cursor(4, 1))
+    assert found.newest_intact(blocks(1, 3, 6) | based(2, 5)) is None
+    before = found.newest_intact(set(), at_most=Cursor(4, 1))
     assert before is not None
     assert before.at == Cursor(3, 1)
 

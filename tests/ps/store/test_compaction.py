@@ -193,7 +193,7 @@ def test_a_damaged_or_broken_chain_leaves_no_base() -> None:
     assert files.files == before
 
 
-def test_a_table_of_another_shape_is_refused() -> None:
+def test_a_table_of_another_shape_is_rejected() -> None:
     files, location = folder()
     rng = np.random.default_rng(1)
     blocks = [

@@ -121,16 +121,16 @@ def test_who_replaces_a_file_too_late_gives_up(dialect: Dialect) -> None:
     dialect.condition = "ignore"
     clock = ManualClock()
     dialect.before_put = lambda _: clock.advance_s(SETTLE_S)
-    with pytest.raises(StoreUnavailableError, match="does not support If-None-Match") as told:
+    with pytest.raises(StoreUnavailableError, match="does not support If-None-Match") as reported:
         opened(clock).create("claims/a", b"late")
-    assert "use a store that supports conditional writes" in str(told.value)
+    assert "use a store that supports conditional writes" in str(reported.value)
 
 
-@pytest.mark.parametrize("refused", ["x-amz-sdk-checksum", "x-amz-checksum", "x-amz-trailer"])
-def test_a_server_that_refuses_newer_checksums_is_written_to(
-    dialect: Dialect, refused: str
+@pytest.mark.parametrize("rejected", ["x-amz-sdk-checksum", "x-amz-checksum", "x-amz-trailer"])
+def test_a_server_that_rejects_newer_checksums_is_written_to(
+    dialect: Dialect, rejected: str
 ) -> None:
-    dialect.refused = (refused,)
+    dialect.rejected = (rejected,)
     store = opened()
     assert store.create("claims/a", b"x")
     store.write("blocks/a", [b"data"])

@@ -13,8 +13,8 @@ from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
 from trilith.ps.shard import ShardSpec
+from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
-from trilith.ps.store.differences import differences
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 USERS = TableSpec(

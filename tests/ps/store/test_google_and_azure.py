@@ -36,7 +36,7 @@ class _Server(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002
         pass
 
-    def answer(self, status: int, body: bytes = b"", **headers: str) -> None:
+    def respond(self, status: int, body: bytes = b"", **headers: str) -> None:
         self.send_response(status)
         for name, value in {"Content_Length": str(len(body)), **headers}.items():
             self.send_header(name.replace("_", "-"), value)
@@ -50,7 +50,7 @@ class _Server(BaseHTTPRequestHandler):
             if condition:
                 self.conditions.append(condition)
                 if name in self.files:
-                    self.answer(exists, b"{}", x_ms_error_code=code)
+                    self.respond(exists, b"{}", x_ms_error_code=code)
                     return False
             self.files[name] = data
         return True
@@ -65,35 +65,35 @@ class _Server(BaseHTTPRequestHandler):
         condition = parse_qs(urlsplit(self.path).query).get("ifGenerationMatch", [None])[0]
         data = content.partition(b"\n\n")[2].removesuffix(b"\n")
         if self.store(name, data, condition, 412, "conditionNotMet"):
-            self.answer(200, self.described(name), Content_Type="application/json")
+            self.respond(200, self.described(name), Content_Type="application/json")
 
     def do_PUT(self) -> None:
         """Azure."""
         data = self.rfile.read(int(self.headers["Content-Length"]))
         name = unquote(urlsplit(self.path).path).removeprefix("/test/bucket/")
         if self.store(name, data, self.headers["If-None-Match"], 409, "BlobAlreadyExists"):
-            self.answer(201, ETag='"1"', Last_Modified=WHEN)
+            self.respond(201, ETag='"1"', Last_Modified=WHEN)
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)
         path, query = unquote(url.path), parse_qs(url.query)
         name = path.removeprefix("/test/bucket/").rpartition("/o/")[2]
         if query.get("comp") == ["list"]:
-            self.answer(
+            self.respond(
                 200,
                 b"<EnumerationResults><Blobs/><NextMarker/></EnumerationResults>",
                 Content_Type="application/xml",
             )
         elif path.endswith("/o"):
-            self.answer(200, b'{"items": []}', Content_Type="application/json")
+            self.respond(200, b'{"items": []}', Content_Type="application/json")
         elif name not in self.files:
-            self.answer(404, x_ms_error_code="BlobNotFound")
+            self.respond(404, x_ms_error_code="BlobNotFound")
         elif path.startswith("/storage/") and query.get("alt") != ["media"]:
-            self.answer(200, self.described(name), Content_Type="application/json")
+            self.respond(200, self.described(name), Content_Type="application/json")
         else:
             data = self.files[name]
             size = f"bytes 0-{len(data) - 1}/{len(data)}"
-            self.answer(
+            self.respond(
                 200,
                 data,
                 ETag='"1"',

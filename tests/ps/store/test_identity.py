@@ -8,7 +8,7 @@ import pytest
 
 from tests.ps.store.leases import take
 from trilith.base.errors import CorruptFileError, ForeignFileError
-from trilith.ps.store.envelope import Kind, seal_record
+from trilith.ps.store.envelope import FileKind, seal_record
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.names import IDENTITY
 
@@ -33,7 +33,7 @@ def test_the_first_writer_makes_it_a_store(location: Location, clock: ManualCloc
 
 
 def test_a_store_of_another_layout_is_left_alone(location: Location, clock: ManualClock) -> None:
-    location.write(IDENTITY, [seal_record(Kind.IDENTITY, [2, 0])])
+    location.write(IDENTITY, [seal_record(FileKind.IDENTITY, [2, 0])])
     with pytest.raises(ForeignFileError, match="version 2"):
         take(location, clock)
     assert [info.name for info in location.list()] == [IDENTITY]

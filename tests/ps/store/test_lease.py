@@ -36,11 +36,11 @@ def test_fencing_tokens_rise_from_one(location: Location, clock: ManualClock) ->
     assert take(location, clock, above=41).fencing_token == 42
 
 
-def test_a_second_writer_is_refused_by_name(location: Location, clock: ManualClock) -> None:
+def test_a_second_writer_is_rejected_by_name(location: Location, clock: ManualClock) -> None:
     take(location, clock, elsewhere("trilith train ctr.yaml", pid=4711, admin="far:7000"))
-    with pytest.raises(StoreInUseError) as refused:
+    with pytest.raises(StoreInUseError) as rejected:
         take(location, clock)
-    assert refused.value.holder == (
+    assert rejected.value.holder == (
         "trilith train ctr.yaml (process 4711 on far, admin service at far:7000)"
     )
     assert len(read_leases(location)) == 1

@@ -75,7 +75,7 @@ def test_a_zombie_process_is_dead() -> None:
 def test_one_of_racing_threads_gets_the_lease(location: Location, clock: ManualClock) -> None:
     ready = threading.Barrier(8)
     won: list[int] = []
-    refused: list[str] = []
+    rejected: list[str] = []
 
     def race() -> None:
         holder = LeaseHolder.of_this_process("racer")
@@ -83,14 +83,14 @@ def test_one_of_racing_threads_gets_the_lease(location: Location, clock: ManualC
         try:
             won.append(take(location, clock, holder).fencing_token)
         except StoreInUseError as error:
-            refused.append(error.holder)
+            rejected.append(error.holder)
 
     threads = [threading.Thread(target=race) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert (won, len(refused)) == ([1], 7)
+    assert (won, len(rejected)) == ([1], 7)
 
 
 @pytest.mark.parametrize("store", ["folder", "s3"])

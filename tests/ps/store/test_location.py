@@ -188,8 +188,8 @@ def test_a_file_is_not_there_before_it_is_whole(location: Location) -> None:
         "\u00e9",
     ],
 )
-def test_a_name_that_could_lead_out_is_refused(location: Location, name: str) -> None:
-    for refused in (
+def test_a_name_that_could_lead_out_is_rejected(location: Location, name: str) -> None:
+    for rejected in (
         lambda: location.read(name),
         lambda: location.read(name + "\0"),
         lambda: location.read(name + "\n"),
@@ -200,7 +200,7 @@ def test_a_name_that_could_lead_out_is_refused(location: Location, name: str) ->
         lambda: location.size(name),
     ):
         with pytest.raises(StoreError, match="is not a valid file name in a store"):
-            refused()
+            rejected()
     assert names(location) == []
 
 
@@ -220,7 +220,7 @@ def test_a_file_larger_than_one_part_is_sent_in_parts(
     "url",
     ["s3://bucket::memory://x", "nothing://x", "simplecache::/tmp", "s3://", "http://", "sftp:///"],
 )
-def test_an_invalid_url_is_refused(url: str) -> None:
+def test_an_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(SpecError):
         open_location(url)
 

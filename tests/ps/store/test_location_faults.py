@@ -74,10 +74,10 @@ def test_a_folder_that_may_not_be_written_says_so(
 ) -> None:
     store = open_location(str(tmp_path))
 
-    def refuse(*_: Any, **__: Any) -> int:
+    def reject(*_: Any, **__: Any) -> int:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr(os, "open", refuse)
+    monkeypatch.setattr(os, "open", reject)
     with pytest.raises(
         StoreUnavailableError, match="give this user read and write access to the folder"
     ):

@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, ForeignFileError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.envelope import MAGIC, VERSION, Kind, open_record, seal_record
+from trilith.ps.store.envelope import MAGIC, VERSION, FileKind, open_record, seal_record
 from trilith.ps.store.manifest import decode_manifest, encode_manifest, manifest_fields
 from trilith.ps.store.names import manifest_name
 
 NAME = manifest_name(Cursor(6, 1))
 
 
-def forged(payload: bytes, version: int = VERSION, kind: int = Kind.MANIFEST) -> bytes:
+def forged(payload: bytes, version: int = VERSION, kind: int = FileKind.MANIFEST) -> bytes:
     """A record of any contents, with a checksum that is right."""
     content = struct.pack("<4sHHI", MAGIC, version, kind, len(payload)) + payload
     return content + xxhash.xxh3_128_digest(content)
@@ -70,9 +70,9 @@ def test_every_truncation_and_every_extension_is_detected() -> None:
 
 
 def test_a_truncated_record_is_called_cut_short() -> None:
-    data = seal_record(Kind.LEASE, ["a" * 50])
+    data = seal_record(FileKind.LEASE, ["a" * 50])
     with pytest.raises(CorruptFileError, match=f"is truncated: it has 40 of {len(data)} bytes"):
-        open_record(Kind.LEASE, data[:40], "c")
+        open_record(FileKind.LEASE, data[:40], "c")
 
 
 def test_a_misnamed_manifest_is_detected() -> None:
@@ -83,7 +83,7 @@ def test_a_misnamed_manifest_is_detected() -> None:
 
 def test_a_record_of_another_kind_is_detected() -> None:
     with pytest.raises(CorruptFileError, match="kind"):
-        decode_manifest(seal_record(Kind.LEASE, manifest_fields(make_manifest(6))), NAME)
+        decode_manifest(seal_record(FileKind.LEASE, manifest_fields(make_manifest(6))), NAME)
 
 
 def test_manifests_of_version_1_know_no_features() -> None:
@@ -165,7 +165,7 @@ def test_invalid_chains_are_corrupt(chains: Any) -> None:
 
 
 def test_a_record_comes_back_as_lists() -> None:
-    assert open_record(Kind.LEASE, seal_record(Kind.LEASE, [1, [b"x", None]]), "a") == [
+    assert open_record(FileKind.LEASE, seal_record(FileKind.LEASE, [1, [b"x", None]]), "a") == [
         1,
         [b"x", None],
     ]

@@ -21,8 +21,8 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard
 from trilith.ps.store import base_format
 from trilith.ps.store.block_file import read_block, write_block
+from trilith.ps.store.changed_fids import changed_fids
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.history import changed_fids
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.names import base_name, block_name
 from trilith.ps.store.reset_filter import filter_for
@@ -76,7 +76,7 @@ def test_a_restored_shard_is_the_shard_that_sealed(
     assert [shard.digest() for shard in restored] == [shard.digest() for shard in job.shards]
     assert [shard.cursor for shard in restored] == [shard.cursor for shard in job.shards]
     for new, old in zip(restored, job.shards, strict=True):
-        assert new.table("factors").tally() == old.table("factors").tally()
+        assert new.table("factors").counter() == old.table("factors").counter()
         assert new.spec in job_specs
         new.promote(2)
     for step in range(job.step, job.step + 4):
@@ -110,7 +110,7 @@ def test_resharding_keeps_every_row_bit_for_bit(
         if number == compact_at:
             job.chains = list(compacted(location, job.commit()).shards)
     manifest = job.commit()
-    tally = [shard.table("factors").tally().rows_admitted for shard in job.shards]
+    counter = [shard.table("factors").counter().rows_admitted for shard in job.shards]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(base_format, "SECTION_BYTES", section_bytes)
         for n, count in enumerate(counts):
@@ -132,8 +132,8 @@ def test_resharding_keeps_every_row_bit_for_bit(
                 manifest = rebased(manifest, tuple(chains))
             assert_same_model(shards, job.shards)
             assert [s.positions() for s in shards] == [job.shards[0].positions()] * count
-            admitted = [shard.table("factors").tally().rows_admitted for shard in shards]
-            assert sum(admitted) == sum(tally)
+            admitted = [shard.table("factors").counter().rows_admitted for shard in shards]
+            assert sum(admitted) == sum(counter)
     for shard in shards:
         shard.promote(99)
     for step in range(job.step, job.step + 4):
@@ -263,10 +263,10 @@ def test_progress_ends_at_the_total() -> None:
     for count in (2, 3):
         seen: list[tuple[int, int]] = []
 
-        def note(done: int, total: int, seen: list[tuple[int, int]] = seen) -> None:
+        def record(done: int, total: int, seen: list[tuple[int, int]] = seen) -> None:
             seen.append((done, total))
 
-        restore_shards(location, job.commit(), specs(count), on_progress=note)
+        restore_shards(location, job.commit(), specs(count), on_progress=record)
         assert seen == sorted(seen)
         assert len({total for _, total in seen}) == 1
         assert seen[-1][1] * 0.5 < seen[-1][0] <= seen[-1][1]

@@ -12,8 +12,8 @@ from tests.more import more
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError, StoreError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import Catalog
-from trilith.ps.store.envelope import VERSION, Kind, seal_record
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.envelope import VERSION, FileKind, seal_record
 from trilith.ps.store.location import UNFINISHED, Location
 from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest, manifest_fields
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
@@ -59,11 +59,11 @@ def history(epochs: int = 12, every: int = 4, shards: int = 2) -> list[Manifest]
 
 
 def pruned(location: Location, policy: KeepSection, *, dry_run: bool = False) -> PrunePlan:
-    return prune(Catalog(location), policy, now_us=START_US + 12_000_000, dry_run=dry_run)
+    return prune(CheckpointCatalog(location), policy, now_us=START_US + 12_000_000, dry_run=dry_run)
 
 
 def epochs(location: Location) -> list[int]:
-    checkpoints = Catalog(location).checkpoints()
+    checkpoints = CheckpointCatalog(location).checkpoints()
     assert all(checkpoint.missing_files == 0 for checkpoint in checkpoints)
     return [checkpoint.at.epoch for checkpoint in checkpoints]
 
@@ -128,7 +128,7 @@ def test_a_dry_run_deletes_nothing_and_returns_the_same_plan(store: Location) ->
 
 def test_a_snapshot_keeps_its_checkpoint_until_it_is_deleted(location: Location) -> None:
     put(location, history())
-    create_snapshot(Catalog(location), "before-sale", Cursor(6, 1), now_us=START_US)
+    create_snapshot(CheckpointCatalog(location), "before-sale", Cursor(6, 1), now_us=START_US)
     pruned(location, KeepSection(checkpoints=2))
     assert epochs(location) == [6, 11, 12]
     # Even where its commit is lost.
@@ -143,7 +143,7 @@ def test_a_snapshot_keeps_its_checkpoint_until_it_is_deleted(location: Location)
 
 def test_a_pinned_checkpoint_is_kept(store: Location) -> None:
     policy = KeepSection(checkpoints=1)
-    prune(Catalog(store), policy, now_us=START_US, pinned=[Cursor(3, 1), Cursor(99, 9)])
+    prune(CheckpointCatalog(store), policy, now_us=START_US, pinned=[Cursor(3, 1), Cursor(99, 9)])
     assert epochs(store) == [3, 12]
 
 
@@ -154,7 +154,7 @@ def test_the_living_writers_chains_are_kept(store: Location) -> None:
         store.write(base_name(one.shard, Cursor(9, 2)), [bytes(FILE_BYTES)])
     back = [chain(shard, 4, [5, 6]) for shard in range(2)]
     found = prune(
-        Catalog(store), KeepSection(checkpoints=1), now_us=START_US, chains=[*anew, *back]
+        CheckpointCatalog(store), KeepSection(checkpoints=1), now_us=START_US, chains=[*anew, *back]
     )
     assert epochs(store) == [12]
     left = {base_name(one.shard, Cursor(9, 2)) for one in anew}
@@ -169,9 +169,9 @@ def test_blocks_sealed_since_the_writers_first_generation_are_kept(store: Locati
     store.write(lease_name(3), [b"x"])
     late = block_name(0, Cursor(13, 2))
     store.write(late, [bytes(FILE_BYTES)])
-    prune(Catalog(store), KeepSection(), now_us=START_US, writing_since=2)
+    prune(CheckpointCatalog(store), KeepSection(), now_us=START_US, writing_since=2)
     assert late in names(store)
-    prune(Catalog(store), KeepSection(), now_us=START_US)
+    prune(CheckpointCatalog(store), KeepSection(), now_us=START_US)
     assert late not in names(store)
 
 
@@ -217,13 +217,13 @@ def test_leftovers_are_deleted(tmp_path: Path) -> None:
 
 def test_nothing_is_deleted_if_a_manifest_or_snapshot_is_unreadable(store: Location) -> None:
     before = names(store)
-    create_snapshot(Catalog(store), "good", Cursor(2, 1), now_us=0)
+    create_snapshot(CheckpointCatalog(store), "good", Cursor(2, 1), now_us=0)
     whole = store.read("snapshots/good.snapshot")
     store.write("snapshots/good.snapshot", [whole[:-1]])
     with pytest.raises(CorruptFileError, match="nothing was deleted"):
         pruned(store, KeepSection(checkpoints=1))
     delete_snapshot(store, "good")
-    foreign = seal_record(Kind.MANIFEST, manifest_fields(make_manifest(5)))
+    foreign = seal_record(FileKind.MANIFEST, manifest_fields(make_manifest(5)))
     content = bytearray(foreign[:-16])
     content[4] = VERSION + 1
     store.write(manifest_name(Cursor(5, 1)), [content, xxhash.xxh3_128_digest(bytes(content))])
@@ -249,7 +249,7 @@ STEPS = [f"prune.{step}" for step in range(1, 6)]
 @pytest.mark.parametrize("last", STEPS)
 def test_a_crash_between_steps_leaves_every_checkpoint_whole(location: Location, last: str) -> None:
     put(location, history(6, 4, 1))
-    create_snapshot(Catalog(location), "pinned", Cursor(3, 1), now_us=START_US)
+    create_snapshot(CheckpointCatalog(location), "pinned", Cursor(3, 1), now_us=START_US)
     done: list[str] = []
 
     def crash(step: str) -> None:
@@ -258,7 +258,12 @@ def test_a_crash_between_steps_leaves_every_checkpoint_whole(location: Location,
             raise KilledError
 
     with pytest.raises(KilledError):
-        prune(Catalog(location), KeepSection(checkpoints=2), now_us=START_US + 1, on_step=crash)
+        prune(
+            CheckpointCatalog(location),
+            KeepSection(checkpoints=2),
+            now_us=START_US + 1,
+            on_step=crash,
+        )
     assert done == STEPS[: STEPS.index(last) + 1]
     assert {3, 5, 6} <= set(epochs(location))
     pruned(location, KeepSection(checkpoints=2))
@@ -288,9 +293,9 @@ def test_a_crash_within_any_step_leaves_every_checkpoint_whole(
 def test_a_snapshot_made_while_pruning_keeps_its_files(store: Location) -> None:
     def make(step: str) -> None:
         if step == "prune.1":
-            create_snapshot(Catalog(store), "late", Cursor(2, 1), now_us=START_US)
+            create_snapshot(CheckpointCatalog(store), "late", Cursor(2, 1), now_us=START_US)
 
-    prune(Catalog(store), KeepSection(checkpoints=1), now_us=START_US, on_step=make)
+    prune(CheckpointCatalog(store), KeepSection(checkpoints=1), now_us=START_US, on_step=make)
     assert epochs(store) == [2, 12]
 
 
@@ -299,7 +304,7 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
     print(f"seed {seed}")
     draw = random.Random(seed)  # noqa: S311
     location = open_location(str(tmp_path))
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     manifests: list[Manifest] = []
     chains = [ShardChain(shard, None, ()) for shard in range(draw.randint(1, 3))]
     epoch, generation = 0, 1
@@ -347,14 +352,14 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
 
 
 @pytest.mark.parametrize("limits", [{"checkpoints": 0}, {"age_s": 0}, {"bytes": -1}])
-def test_limits_of_zero_are_refused(limits: dict[str, int]) -> None:
+def test_limits_of_zero_are_rejected(limits: dict[str, int]) -> None:
     with pytest.raises(SpecError, match="set it above 0"):
         KeepSection(**limits).check()
 
 
 def test_a_snapshot_is_made_once(location: Location) -> None:
     put(location, history(3))
-    catalog = Catalog(location)
+    catalog = CheckpointCatalog(location)
     made = create_snapshot(catalog, "a", Cursor(2, 1), now_us=5)
     assert create_snapshot(catalog, "a", Cursor(2, 1), now_us=9) == made
     assert catalog.survey().pins == {"a": Cursor(2, 1)}
@@ -370,9 +375,9 @@ def test_a_snapshot_is_made_once(location: Location) -> None:
         delete_snapshot(location, "b")
 
 
-def test_a_snapshot_of_a_checkpoint_with_missing_files_is_refused(location: Location) -> None:
+def test_a_snapshot_of_a_checkpoint_with_missing_files_is_rejected(location: Location) -> None:
     put(location, history(3))
     location.delete([block_name(1, Cursor(2, 1))])
     with pytest.raises(NoCheckpointError, match="is missing 1 of its 6 files"):
-        create_snapshot(Catalog(location), "a", Cursor(3, 1), now_us=5)
-    assert Catalog(location).survey().pins == {}
+        create_snapshot(CheckpointCatalog(location), "a", Cursor(3, 1), now_us=5)
+    assert CheckpointCatalog(location).survey().pins == {}

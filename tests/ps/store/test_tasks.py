@@ -12,7 +12,7 @@ from tests.ps.store.models import Job, rows_of, specs
 from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import read_block, write_block
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import BASES, block_name, manifest_name
@@ -102,7 +102,7 @@ def test_late_tasks_of_a_damaged_checkpoint_do_not_overwrite_the_bases_of_an_old
             raise CorruptFileError(block_name(0, newest.at), "is damaged")
         return run_in_place(location, tasks)
 
-    restorer = Restorer(location, Catalog(location), lambda _: None, PLENTY, run)
+    restorer = Restorer(location, CheckpointCatalog(location), lambda _: None, PLENTY, run)
     chosen = restorer.choose(specs(3), ResumeSpec(), set(), generation=2)
     assert run_in_place(location, late)
     assert chosen.manifest is not None

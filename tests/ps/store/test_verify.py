@@ -14,7 +14,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import NoCheckpointError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.block_file import write_block
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
@@ -22,7 +22,7 @@ from trilith.ps.store.manifest import Manifest, ShardChain, encode_manifest
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.snapshots import create_snapshot
-from trilith.ps.store.verify import VerifyReport, verify
+from trilith.ps.store.verify import StoreVerification, verify
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -54,14 +54,14 @@ def fill(location: Location) -> None:
             for chain in chains:
                 compact(location, chain, memory_bytes=1 << 20)
             chains = [ShardChain(chain.shard, chain.cursor, ()) for chain in chains]
-    create_snapshot(Catalog(location), "good", Cursor(2, 1), now_us=7)
+    create_snapshot(CheckpointCatalog(location), "good", Cursor(2, 1), now_us=7)
 
 
 def put(location: Location, one: Manifest) -> None:
     location.write(manifest_name(one.at), [encode_manifest(one)])
 
 
-def whole(report: VerifyReport) -> list[int]:
+def whole(report: StoreVerification) -> list[int]:
     return [checkpoint.at.epoch for checkpoint in report.checkpoints if checkpoint.whole]
 
 
@@ -77,7 +77,7 @@ def test_a_sound_store_has_no_problems(location: Location) -> None:
     report = verify(location, on_progress=lambda done, total: progress.append((done, total)))
     assert report.problems == ()
     assert whole(report) == [1, 2, 3, 4, 5]
-    assert report.newest_whole == Cursor(5, 1)
+    assert report.newest_intact == Cursor(5, 1)
     assert (report.orphans, report.strangers) == ((), ())
     files = [info for info in location.list() if info.name != "store.lock"]
     assert report.files == len(files) == 10 + 2 + 5 + 1 + 1 + 1
@@ -193,4 +193,4 @@ def test_a_file_of_another_version_is_a_problem(store: Location) -> None:
 
 def test_an_empty_store_has_no_problems(tmp_path: Path) -> None:
     report = verify(open_location(str(tmp_path / "none")))
-    assert report == VerifyReport(str(tmp_path / "none"), 0, 0, (), (), (), ())
+    assert report == StoreVerification(str(tmp_path / "none"), 0, 0, (), (), (), ())

@@ -14,7 +14,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import header_of
 from trilith.ps.shard import Shard
 from trilith.ps.store.block_file import write_block
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import StoreLease, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder, lease_in_force
@@ -80,7 +80,7 @@ def test_headers_of_some_shards_extend_only_their_chains(saved: Saved) -> None:
     assert not two.aligned
     assert two.positions == {"p": 1}
     assert two.worker == b"w"  # as it was told last
-    restored = restore_shards(saved.location, Catalog(saved.location).read(two.at), SPECS)
+    restored = restore_shards(saved.location, CheckpointCatalog(saved.location).read(two.at), SPECS)
     assert [one.digest() for one in restored] == [one.digest() for one in saved.shards]
 
 
@@ -95,7 +95,7 @@ def test_a_manifest_without_new_blocks_repeats_the_previous_one(saved: Saved) ->
     assert two.ingest_us is None
 
 
-def test_a_header_that_does_not_follow_is_refused(saved: Saved) -> None:
+def test_a_header_that_does_not_follow_is_rejected(saved: Saved) -> None:
     saved.learn(0, 0)
     header, n_bytes = saved.write(0, 2)
     saved.writer.commit(WrittenEpoch({0: header}, n_bytes, 2))
@@ -103,7 +103,7 @@ def test_a_header_that_does_not_follow_is_refused(saved: Saved) -> None:
         saved.writer.commit(WrittenEpoch({0: header}, n_bytes, 3))
     with pytest.raises(StoreError, match=r"shards \[2\]"):
         saved.writer.commit(WrittenEpoch({2: header}, n_bytes, 3))
-    assert len(Catalog(saved.location).checkpoints()) == 1
+    assert len(CheckpointCatalog(saved.location).checkpoints()) == 1
 
 
 def test_a_fenced_writer_commits_nothing(saved: Saved) -> None:
@@ -113,7 +113,7 @@ def test_a_fenced_writer_commits_nothing(saved: Saved) -> None:
     acquire_lease(saved.location, other, clock=SystemClock(), lease_s=60.0, takeover=True)
     with pytest.raises(FencedError):
         saved.writer.commit(WrittenEpoch({0: header}, n_bytes, 2))
-    assert Catalog(saved.location).checkpoints() == []
+    assert CheckpointCatalog(saved.location).checkpoints() == []
 
 
 def test_a_successor_of_the_same_job_takes_over_at_once(tmp_path: Path) -> None:

@@ -100,7 +100,7 @@ class Load:
             wanted = self.calls + more
             assert self._progress.wait_for(lambda: self.calls >= wanted, DEADLINE_S)
 
-    def wait_under_way(self) -> None:
+    def wait_in_flight(self) -> None:
         """Until all calls that are under way now have ended."""
         with self._progress:
             before = [*self.by_thread]
@@ -159,7 +159,7 @@ def test_a_withdrawn_server_gets_no_more_calls() -> None:
                 load.wait_for(50)
                 one.withdraw()
                 _wait_until_passed_over(client, one.target)
-                load.wait_under_way()
+                load.wait_in_flight()
                 before = predicted(one)
                 load.wait_for(200)
                 assert predicted(one) == before
@@ -199,13 +199,13 @@ def test_a_server_that_hangs_costs_one_deadline_and_is_then_passed_over(
             clock = SystemClock()
             began_s = clock.monotonic_s()
             [upstream] = [u for u in client._roster._servers if u.target == child.target]
-            ask, asked = upstream.ask, list[object]()
+            request, requested = upstream.ask, list[object]()
 
-            def noted(*call: Any) -> Any:
-                asked.append(call)
-                return ask(*call)
+            def recorded(*call: Any) -> Any:
+                requested.append(call)
+                return request(*call)
 
-            monkeypatch.setattr(upstream, "ask", noted)
+            monkeypatch.setattr(upstream, "ask", recorded)
             # It is passed over for a second, which a machine that is busy may spend between two lines of this.
             now_us = round(clock.monotonic_s() * 1e6)
             monkeypatch.setattr(upstream, "_clock", ManualClock(now_us))
@@ -214,13 +214,13 @@ def test_a_server_that_hangs_costs_one_deadline_and_is_then_passed_over(
                 # The other server may be late too, on a machine that is busy.
                 with suppress(PredictTimeoutError):
                     client.predict(CONTEXT, ITEMS, timeout_s=0.2)
-            assert len(asked) == 1
+            assert len(requested) == 1
             # Once the connection is given up, the server costs a call nothing.
             until(lambda: not upstream.is_connected, "the connection is given up")
             print(f"given up after {clock.monotonic_s() - began_s:.1f} s")
             for _ in range(6):
                 _predict(client)
-            assert len(asked) == 1
+            assert len(requested) == 1
 
 
 def test_a_target_without_a_server_does_not_use_up_the_deadline() -> None:
@@ -237,15 +237,15 @@ class Targets:
     def __init__(self, *targets: str) -> None:
         self.targets: Sequence[str] = targets
         self.error: Exception | None = None
-        self._asked = threading.Event()
+        self._requested = threading.Event()
 
     def wait_asked(self) -> None:
         """Until a client asks for them."""
-        self._asked.clear()
-        assert self._asked.wait(DEADLINE_S)
+        self._requested.clear()
+        assert self._requested.wait(DEADLINE_S)
 
     def __call__(self) -> Sequence[str]:
-        self._asked.set()
+        self._requested.set()
         if self.error is not None:
             raise self.error
         return self.targets

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.ports import free_port, refusing
+from tests.ports import free_port, rejecting
 from tests.serving.world import CONTEXT, DEADLINE_S, block, make_world, predicted, wait_until_used
 from trilith.base.clock import SystemClock
 from trilith.serving.client import PredictClient
@@ -34,7 +34,7 @@ def test_no_proxy_stands_between_client_and_server(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
-        monkeypatch.setenv(name, f"http://{refusing()}")
+        monkeypatch.setenv(name, f"http://{rejecting()}")
     monkeypatch.delenv("no_proxy", raising=False)
     with make_world().server() as server:
         target = f"{host}:{server.port}"
@@ -89,10 +89,10 @@ def test_retries_are_bounded_and_their_waits_double() -> None:
     rng = CountingRandom()
     retry = RetrySettings(rounds=4, first_s=0.001, max_s=0.003)
     with (
-        PredictClient(refusing(), timeout_s=DEADLINE_S, retry=retry, rng=rng) as client,
+        PredictClient(rejecting(), timeout_s=DEADLINE_S, retry=retry, rng=rng) as client,
         pytest.raises(
             NoReplicaError,
-            match=rf"{re.escape(refusing())}: cannot reach the server \(.*Connection refused",
+            match=rf"{re.escape(rejecting())}: cannot reach the server \(.*Connection refused",
         ),
     ):
         client.predict(CONTEXT, ITEMS)
@@ -104,7 +104,7 @@ def test_retries_end_with_the_deadline() -> None:
     retry = RetrySettings(rounds=1_000_000, first_s=0.01, max_s=0.05)
     began = clock.monotonic_s()
     with (
-        PredictClient(refusing(), timeout_s=0.3, retry=retry) as client,
+        PredictClient(rejecting(), timeout_s=0.3, retry=retry) as client,
         pytest.raises((NoReplicaError, PredictTimeoutError)),
     ):
         client.predict(CONTEXT, ITEMS)
@@ -112,7 +112,9 @@ def test_retries_end_with_the_deadline() -> None:
 
 
 def test_a_client_needs_targets_and_a_round() -> None:
-    with PredictClient(f"{refusing()}, {refusing().replace('127.0.0.1', 'localhost')},") as client:
+    with PredictClient(
+        f"{rejecting()}, {rejecting().replace('127.0.0.1', 'localhost')},"
+    ) as client:
         assert len(client._roster) == 2
     with pytest.raises(ConfigError, match="no servers were given"):
         PredictClient([])

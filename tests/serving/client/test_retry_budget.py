@@ -19,21 +19,21 @@ class Server:
 
     def __init__(self, *, is_busy: bool) -> None:
         self.is_busy = is_busy
-        self.asked = 0
+        self.requested = 0
 
     def is_good(self) -> bool:
         return True
 
     def ask(self, _method: str, _request: object, _timeout_s: float) -> str:
-        self.asked += 1
+        self.requested += 1
         if self.is_busy:
             raise BusyError("full", "here")
         return "answer"
 
-    def ask_soon(self, method: str, request: object, timeout_s: float) -> Future[str]:
-        answer: Future[str] = Future()
-        answer.set_result(self.ask(method, request, timeout_s))
-        return answer
+    def request_soon(self, method: str, request: object, timeout_s: float) -> Future[str]:
+        respond: Future[str] = Future()
+        respond.set_result(self.ask(method, request, timeout_s))
+        return respond
 
     def settle(self, call: Future[str], *, used: bool) -> None:
         """Send no receipt."""
@@ -46,7 +46,7 @@ def call(*servers: Server) -> int:
     """Ask them CALLS times; how many calls were answered."""
     unknown: Any = iter(servers)
     names = [str(number) for number in range(len(servers))]
-    answered = 0
+    responded = 0
     with ServiceClient(
         names,
         lambda *_: next(unknown),
@@ -55,14 +55,14 @@ def call(*servers: Server) -> int:
     ) as client:
         for _ in range(CALLS):
             with suppress(BusyError):
-                answered += client._call("Predict", None, None) == "answer"
-    return answered
+                responded += client._call("Predict", None, None) == "answer"
+    return responded
 
 
 def test_servers_that_are_all_busy_are_asked_once_by_each_call() -> None:
     one, two = Server(is_busy=True), Server(is_busy=True)
     assert call(one, two) == 0
-    assert one.asked == two.asked == CALLS + RetryBudget.MOST
+    assert one.requested == two.requested == CALLS + RetryBudget.MOST
 
 
 def test_no_call_fails_while_one_server_has_time() -> None:

@@ -48,13 +48,13 @@ SPEC = FeatureSpec((Categorical("user", "user", 1), MultiValued("tags", "tags", 
 def test_propensities_are_how_often_a_choice_is_made(policy: Policy) -> None:
     """The second choice as well, given the first."""
     slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i)) for i in range(2_000)]
-    told = {
+    reported = {
         tuple(slate.candidates[:k].tolist()): float(slate.propensities[k - 1])
         for slate in slates
         for k in (1, 2)
     }
     found = Counter(tuple(slate.candidates[:k].tolist()) for slate in slates for k in (1, 2))
-    for choices, propensity in told.items():
+    for choices, propensity in reported.items():
         tries = len(slates) if len(choices) == 1 else found[choices[:1]]
         deviation = np.sqrt(propensity * (1 - propensity) / tries)
         assert abs(found[choices] / tries - propensity) < 4 * deviation + 0.002, choices
@@ -87,7 +87,7 @@ def test_confidence_bounds_prefer_what_is_little_known() -> None:
         lambda: Explore(Thompson(), 0),
     ],
 )
-def test_impossible_policies_are_refused(make: Callable[[], object]) -> None:
+def test_impossible_policies_are_rejected(make: Callable[[], object]) -> None:
     with pytest.raises(ConfigError):
         make()
 

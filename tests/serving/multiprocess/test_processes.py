@@ -16,7 +16,7 @@ from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.multiprocess.early_fork import fork_early, take_forked
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.shared_model import AttachedRows, shared
-from trilith.serving.multiprocess.shared_port import SharedPort, is_answered
+from trilith.serving.multiprocess.shared_port import SharedPort, is_served
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_store import ServingTable, TableStores
 from trilith.serving.server.metrics import ServingMetrics
@@ -76,13 +76,13 @@ def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
     first = SharedPort("127.0.0.1", 0)
     with pytest.raises(PortUnavailableError, match="another replica"):
         SharedPort("127.0.0.1", first.port)
-    assert not is_answered("127.0.0.1", first.port)
+    assert not is_served("127.0.0.1", first.port)
     first.announce()
-    assert is_answered("127.0.0.1", first.port)
+    assert is_served("127.0.0.1", first.port)
     # As while its process dies: its own children do not take it for its successor.
-    assert not is_answered("127.0.0.1", first.port, not_by=os.getpid())
+    assert not is_served("127.0.0.1", first.port, not_by=os.getpid())
     first.release()
-    assert not is_answered("127.0.0.1", first.port)
+    assert not is_served("127.0.0.1", first.port)
     SharedPort("127.0.0.1", first.port).release()
 
 
@@ -93,8 +93,8 @@ def test_attached_rows_are_those_of_the_replica_and_change_with_them() -> None:
     replica.when_changed(sets.append)
     replica.apply(block(1))
     there = AttachedRows()
-    told, files = shared(sets[-1])
-    attached = there.shard_set(told, files)
+    reported, files = shared(sets[-1])
+    attached = there.shard_set(reported, files)
     fids = fids_of(60)
 
     def assert_equal() -> None:
@@ -107,13 +107,13 @@ def test_attached_rows_are_those_of_the_replica_and_change_with_them() -> None:
     replica.apply(block(2))
     assert_equal()
     # An ordinary block needs no new memory, a base does.
-    told, _ = shared(sets[-1])
-    attached = there.shard_set(told, {})
+    reported, _ = shared(sets[-1])
+    attached = there.shard_set(reported, {})
     assert attached.shards[0] is not None
     assert attached.shards[0].version.epoch == 2
     replica.apply(block(3, base=True))
-    told, files = shared(sets[-1])
-    attached = there.shard_set(told, files)
+    reported, files = shared(sets[-1])
+    attached = there.shard_set(reported, files)
     assert_equal()
 
 

@@ -172,7 +172,7 @@ def test_threads_that_predict_at_once_get_the_same_answers() -> None:
         (_OK, {"tags": ["t"] * 40}, "tags"),
     ],
 )
-def test_a_small_request_for_too_many_ids_is_refused_before_they_are_made(
+def test_a_small_request_for_too_many_ids_is_rejected_before_they_are_made(
     context: dict[str, object], candidate: dict[str, object], named: str
 ) -> None:
     candidates: list[dict[str, object]] = [candidate] * 5_000

@@ -204,7 +204,7 @@ def test_a_packed_context_is_one_example() -> None:
         _read(pb.PredictRequest(packed=twice))
 
 
-def test_a_value_without_content_is_refused() -> None:
+def test_a_value_without_content_is_rejected() -> None:
     with pytest.raises(FeatureValueError, match="'item_id', candidate 0: has no value"):
         _read(_json('{"candidates": [{"features": {"item_id": {}}}]}'))
 
@@ -239,7 +239,9 @@ def test_unknown_features_are_ignored_if_the_request_says_so() -> None:
         ),
     ],
 )
-def test_a_request_of_the_wrong_shape_is_refused(request_: pb.PredictRequest, message: str) -> None:
+def test_a_request_of_the_wrong_shape_is_rejected(
+    request_: pb.PredictRequest, message: str
+) -> None:
     with pytest.raises(BadRequestError, match=message):
         _read(request_)
 
@@ -253,7 +255,7 @@ def test_a_request_of_the_wrong_shape_is_refused(request_: pb.PredictRequest, me
         (b"\xff", "can't decode byte 0xff"),
     ],
 )
-def test_the_client_refuses_values_that_no_request_can_carry(value: object, message: str) -> None:
+def test_the_client_rejects_values_that_no_request_can_carry(value: object, message: str) -> None:
     with pytest.raises(FeatureValueError, match=f"'item_id', candidate 0: .*{message}"):
         named_request({}, [{"item_id": value}])  # type: ignore[dict-item]
     with pytest.raises(FeatureValueError, match=f"'item_id': .*{message}"):

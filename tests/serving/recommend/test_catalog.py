@@ -8,15 +8,15 @@ import pytest
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
-from trilith.serving.recommend.approximate import Groups
-from trilith.serving.recommend.catalog import Catalog
+from trilith.serving.recommend.approximate import IvfIndex
+from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import ItemFactors
 from trilith.serving.replica.row_store import RowChanges, TableStore
 
 
 @pytest.mark.parametrize("dim", [0, 3, 16])
 def test_the_best_are_those_of_a_sort_whatever_came_and_went(dim) -> None:
-    rng, catalog, plain = np.random.default_rng(dim), Catalog(dim, ["odd"]), {}
+    rng, catalog, plain = np.random.default_rng(dim), ItemCatalog(dim, ["odd"]), {}
     for _ in range(30):
         come, go = (
             rng.choice(900, rng.integers(200), replace=False).astype(np.uint64) for _ in range(2)
@@ -46,7 +46,7 @@ def test_the_best_are_those_of_a_sort_whatever_came_and_went(dim) -> None:
 def test_groups_find_nearly_all_of_the_best_after_every_item_has_moved() -> None:
     rng, catalog, fids = (
         np.random.default_rng(1),
-        Catalog(7, ()),
+        ItemCatalog(7, ()),
         np.arange(30_000, dtype=np.uint64),
     )
 
@@ -57,7 +57,7 @@ def test_groups_find_nearly_all_of_the_best_after_every_item_has_moved() -> None
 
     move()
     items = catalog.items
-    groups = Groups(items)
+    groups = IvfIndex(items)
     assert [groups.extend(items, 20_000) for _ in range(2)] == [False, True]
     groups.update(items, move())
     tastes = rng.standard_normal((20, 7), np.float32)

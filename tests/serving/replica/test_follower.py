@@ -160,21 +160,21 @@ def test_the_thread_survives_errors_and_reports_them() -> None:
 
 @pytest.mark.system
 def test_a_shard_that_changes_its_leader_is_no_fault_until_nobody_leads_it() -> None:
-    told: list[str | None] = []
-    is_told = threading.Event()
+    reported: list[str | None] = []
+    is_reported = threading.Event()
 
     class Moved(ListFeed):
         def base(self, shard: int) -> Block:
-            told.append(follower.status().last_error)
-            if told[-1] is not None:
-                is_told.set()
+            reported.append(follower.status().last_error)
+            if reported[-1] is not None:
+                is_reported.set()
             raise NotLeadingError("here", f"base of shard {shard} of 3", "holds shard 0 of 2")
 
     follower = Follower(_replica(), Moved(), delays=RetryDelays(first_s=0.001, max_s=0.002))
     with follower:
-        assert is_told.wait(DEADLINE_S)
-    assert told[:25] == [None] * 25
-    assert "NotLeadingError" in str(told[-1])
+        assert is_reported.wait(DEADLINE_S)
+    assert reported[:25] == [None] * 25
+    assert "NotLeadingError" in str(reported[-1])
 
 
 @pytest.mark.system

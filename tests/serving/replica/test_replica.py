@@ -62,13 +62,13 @@ def values(of: Replica, *wanted: int) -> list[float]:
 def test_one_that_awaits_news_is_ready_once_current_or_after_a_while() -> None:
     for is_current, after_s in ((True, 0.0), (False, 15.0)):
         clock = ManualClock()
-        waiting = Replica(MODEL, {TABLE: DictStore}, clock, awaits_news=True)
-        waiting.note_news(is_current=True)  # of nothing
+        waiting = Replica(MODEL, {TABLE: DictStore}, clock, awaits_catch_up=True)
+        waiting.record_catch_up(is_current=True)  # of nothing
         waiting.apply(block(1, {1: 1.0}, base=True))
-        waiting.note_news(is_current=False)
+        waiting.record_catch_up(is_current=False)
         assert not waiting.ready
         clock.advance_s(after_s)
-        waiting.note_news(is_current=is_current)
+        waiting.record_catch_up(is_current=is_current)
         assert waiting.ready
         assert values(waiting, 1) == [1.0]
 
@@ -185,14 +185,14 @@ def test_a_newer_generation_enters_by_its_base_and_an_older_one_never() -> None:
         (block(1, tables={"nope": delta()}), "table 'nope'"),
     ],
 )
-def test_a_foreign_block_is_refused_whole(foreign: Block, reason: str) -> None:
+def test_a_foreign_block_is_rejected_whole(foreign: Block, reason: str) -> None:
     r = replica()
     with pytest.raises(ForeignBlockError, match=reason):
         r.apply(foreign)
     assert r.cursor(0) is None
 
 
-def test_arrays_that_do_not_fit_are_refused() -> None:
+def test_arrays_that_do_not_fit_are_rejected() -> None:
     with pytest.raises(ShapeError, match=r"float32\[1, 3\], not float32\[1, 2\]"):
         replica().apply(block(1, tables={TABLE: delta({1: 1.0}, width=3)}))
 

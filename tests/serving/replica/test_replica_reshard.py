@@ -66,9 +66,9 @@ class Reader:
                     self.wrong.append(found)
                 if any(not np.array_equal(found.dense[n], v) for n, v in self._dense.items()):
                     self.wrong.append(found)
-                answer = self._client.predict(CONTEXT, TWO)
-                if not np.array_equal(answer.probabilities, self._probabilities):
-                    self.wrong.append(answer)
+                respond = self._client.predict(CONTEXT, TWO)
+                if not np.array_equal(respond.probabilities, self._probabilities):
+                    self.wrong.append(respond)
             except Exception as error:  # noqa: BLE001  # checked at the end
                 self.wrong.append(error)
             self.rounds += 1
@@ -110,7 +110,7 @@ def test_a_changeover_is_retried_until_the_leaders_can_be_read(leaders: Leaders)
         until(lambda: "cut off" in (process.hello().status.last_error or ""))
         assert process.replica.shards == 2
         assert process.replica.ready
-        leaders.mend()
+        leaders.fix()
         wait_for(process, leaders)
         assert_equal(process, leaders)
 

@@ -111,7 +111,7 @@ def test_any_writes_and_removals_read_as_on_the_shard(seed: int, steps: int) -> 
         assert missing == expected_missing
 
 
-def test_a_full_store_refuses_new_rows_and_still_takes_known_ones() -> None:
+def test_a_full_store_rejects_new_rows_and_still_takes_known_ones() -> None:
     store = TableStore(MIXED, seed=5)
     fids = np.arange(501, dtype=np.uint64)
     weights = np.ones((501, 3), dtype=np.float32)

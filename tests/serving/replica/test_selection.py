@@ -20,7 +20,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.net import messages
-from trilith.ps.net.messages import Asked
+from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.selection import Selection, SelectionCache
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, GroupLassoFtrl, Kalman, RowwiseAdaGrad
 from trilith.ps.shard import Shard, ShardSpec
@@ -138,10 +138,10 @@ def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
 def test_requests_for_whole_blocks_have_the_bytes_of_earlier_releases() -> None:
     read = bytes.fromhex("544e0105080000000000000000000000950001c0920000001b0f9494b640365c")
     base = bytes.fromhex("544e0106040000000000000000000000930001c0000000007bdf81b1ab562ac0")
-    assert messages.read_request(Asked(0, 1), Cursor(0, 0), 0) == read
-    assert messages.base_request(Asked(0, 1)) == base
-    assert messages.read_read_request(read) == (Asked(0, 1), Cursor(0, 0), 0, None)
-    assert messages.read_base_request(base) == (Asked(0, 1), None)
+    assert messages.read_request(TargetShard(0, 1), Cursor(0, 0), 0) == read
+    assert messages.base_request(TargetShard(0, 1)) == base
+    assert messages.read_read_request(read) == (TargetShard(0, 1), Cursor(0, 0), 0, None)
+    assert messages.read_base_request(base) == (TargetShard(0, 1), None)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_requests_for_whole_blocks_have_the_bytes_of_earlier_releases() -> None:
 )
 def test_an_invalid_selection_is_rejected(selection: Selection) -> None:
     with pytest.raises(CorruptMessageError):
-        messages.read_base_request(messages.base_request(Asked(0, 1), selection))
+        messages.read_base_request(messages.base_request(TargetShard(0, 1), selection))
 
 
 @pytest.mark.system

@@ -13,7 +13,7 @@ from grpc import _server
 
 from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
 from trilith.base.rpc import grpc_private
-from trilith.base.rpc.grpc_private import are_as_known
+from trilith.base.rpc.grpc_private import private_api_works
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -58,10 +58,10 @@ CHANGES: dict[str, dict[str, Callable[..., object] | None]] = {
 
 @pytest.fixture(autouse=True)
 def _first_server_of_a_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(grpc_private, "_PATIENCE_S", 0.2)
-    are_as_known.cache_clear()
+    monkeypatch.setattr(grpc_private, "_TIMEOUT_S", 0.2)
+    private_api_works.cache_clear()
     yield
-    are_as_known.cache_clear()
+    private_api_works.cache_clear()
 
 
 def expect_answers_and_a_warning(world: World, caplog: pytest.LogCaptureFixture) -> None:
@@ -104,5 +104,5 @@ def test_predictions_are_answered_though_grpc_hands_calls_over_in_another_way(
 def test_this_grpc_is_known(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(grpc_private, "_PATIENCE_S", 60.0)
-    assert are_as_known(), caplog.text  # else see to base.rpc.grpc_private: servers are slower
+    monkeypatch.setattr(grpc_private, "_TIMEOUT_S", 60.0)
+    assert private_api_works(), caplog.text  # else see to base.rpc.grpc_private: servers are slower

@@ -46,7 +46,7 @@ BUSY = (grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.UNAVAILABLE)
 @pytest.fixture(params=["private parts", "public API"])
 def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers take calls in by gRPC's private parts, or by what they fall back to (see base.rpc.grpc_private)."""
-    monkeypatch.setattr(intake, "are_as_known", lambda: request.param == "private parts")
+    monkeypatch.setattr(intake, "private_api_works", lambda: request.param == "private parts")
 
 
 def raw_channel(server: PredictServer) -> Any:
@@ -81,13 +81,13 @@ def predict_until_answered(channel: Any) -> None:
     request = named_request(CONTEXT, TWO)
     while True:
         try:
-            answer = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
+            respond = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
         except grpc.RpcError as error:
             busy: Any = error
             if busy.code() not in BUSY or time.monotonic() > end_s:
                 raise
         else:
-            assert len(answer.probabilities) == 2
+            assert len(respond.probabilities) == 2
             return
 
 
@@ -95,10 +95,10 @@ def predict_until_answered(channel: Any) -> None:
 def test_a_request_that_cannot_be_decoded_is_the_callers_fault(
     server: PredictServer, body: bytes
 ) -> None:
-    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as refused:
+    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(PREDICT)(body, timeout=DEADLINE_S)
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert f"bytes): {UNDECODABLE[body]}" in str(refused.value.details())
+    assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert f"bytes): {UNDECODABLE[body]}" in str(rejected.value.details())
     labels = {"method": "Predict", "code": "INVALID_ARGUMENT"}
     found = server.metrics.registry.get_sample_value("trilith_serving_requests_total", labels)
     assert found == 1.0
@@ -160,7 +160,7 @@ def test_a_call_without_a_request_is_the_callers_fault(server: PredictServer) ->
 
 
 @pytest.mark.usefixtures("either_way")
-def test_requests_under_way_have_no_more_than_so_many_bytes(
+def test_requests_in_flight_have_no_more_than_so_many_bytes(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_server, "_LARGEST_AT_ONCE", 2)
@@ -171,9 +171,9 @@ def test_requests_under_way_have_no_more_than_so_many_bytes(
         room = server._server._intake.arrivals
         held = [room.admit(bytes(1_000)) for _ in range(3)]
         assert [one.has_room for one in held] == [True, True, False]
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         for one in held:
             room.leave(one)
         predict_until_answered(channel)
@@ -187,31 +187,31 @@ def test_a_request_that_does_not_become_whole_is_ended(world: World) -> None:
         assert calls[0].code() is grpc.StatusCode.CANCELLED
 
 
-def test_a_small_message_that_unpacks_to_a_large_one_is_refused(server: PredictServer) -> None:
-    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as refused:
+def test_a_small_message_that_unpacks_to_a_large_one_is_rejected(server: PredictServer) -> None:
+    with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(PREDICT)(
             bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
         )
-    assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 @pytest.mark.usefixtures("either_way")
-def test_a_server_that_is_behind_refuses_predictions_at_once_and_nothing_else(
+def test_a_server_that_is_behind_rejects_predictions_at_once_and_nothing_else(
     server: PredictServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with raw_channel(server) as channel:
         predict_until_answered(channel)
         monkeypatch.setattr(Backlog, "is_too_long", True)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         health: Any = health_pb2_grpc.HealthStub(channel)
         assert health.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S).status == 1
         monkeypatch.setattr(Backlog, "is_too_long", False)
         predict_until_answered(channel)
 
 
-def test_a_connection_that_floods_a_server_that_is_behind_is_refused_without_a_call(
+def test_a_connection_that_floods_a_server_that_is_behind_is_rejected_without_a_call(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = ServingConfig(max_concurrent_requests=64)
@@ -239,7 +239,7 @@ def test_a_connection_that_floods_a_server_that_is_behind_is_refused_without_a_c
 def test_connections_beyond_a_bound_are_closed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(grpc_server, "most_connections", lambda: 8)
+    monkeypatch.setattr(grpc_server, "max_connections", lambda: 8)
     with world.server() as server, ExitStack() as stack:
         before = stack.enter_context(raw_channel(server))
         predict_until_answered(before)

@@ -96,7 +96,7 @@ def test_callers_that_hang_up_cost_no_line_in_the_log(caplog) -> None:
     assert caplog.text == ""
 
 
-def test_a_request_that_is_too_large_is_refused_whether_or_not_it_says_so() -> None:
+def test_a_request_that_is_too_large_is_rejected_whether_or_not_it_says_so() -> None:
     chunked = HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + b"400\r\n%b\r\n" % (b" " * 1_024) * 2
     with served(max_message_bytes=2_000) as (server, web):
         assert web.ask("/v1/predict", b" " * 3_000_000).error[:2] == (413, "RESOURCE_EXHAUSTED")
@@ -105,21 +105,21 @@ def test_a_request_that_is_too_large_is_refused_whether_or_not_it_says_so() -> N
                 assert one.recv(1_000).startswith(b"HTTP/1.1 413")
 
 
-def test_a_small_body_that_unpacks_to_a_large_one_is_refused() -> None:
+def test_a_small_body_that_unpacks_to_a_large_one_is_rejected() -> None:
     with served() as (_, web):
         bomb = gzip.compress(b" " * 10_000_000)
         assert web.ask("/v1/predict", bomb, Content_Encoding="gzip").status == 415
 
 
 def test_who_asks_before_it_sends_a_body_is_told_to() -> None:
-    asking = HEAD + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(BODY)
-    with served() as (server, _), connections(server, asking) as [one]:
+    requesting = HEAD + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+    with served() as (server, _), connections(server, requesting) as [one]:
         assert one.recv(1_000) == b"HTTP/1.1 100 Continue\r\n\r\n"
         one.sendall(BODY)
         assert one.recv(1_000).startswith(b"HTTP/1.1 200")
 
 
-def test_bodies_under_way_have_no_more_than_so_many_bytes(monkeypatch) -> None:
+def test_bodies_in_flight_have_no_more_than_so_many_bytes(monkeypatch) -> None:
     monkeypatch.setattr(http_intake, "_LARGEST_AT_ONCE", 1)
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     large = BODY.ljust(70_000)
@@ -132,7 +132,7 @@ def test_bodies_under_way_have_no_more_than_so_many_bytes(monkeypatch) -> None:
 
 
 def test_connections_beyond_a_bound_end_the_oldest(monkeypatch) -> None:
-    monkeypatch.setattr(http_connections, "most_connections", lambda: 8)
+    monkeypatch.setattr(http_connections, "max_connections", lambda: 8)
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     with served() as (server, web), connections(server, HEAD, 20) as found:
         assert web.ask("/v1/predict", USUAL).status == 200

@@ -78,11 +78,11 @@ def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, can
     web, client = both
     context = {"user_id": user, "position": 1}
     wanted = client.predict(context, candidates, event_ts_us=NOW_US)
-    asked = {"context": context, "candidates": candidates, "event_ts_us": NOW_US}
-    answer = web.ask("/v1/predict", {**asked, "request_id": 7}).body
-    assert answer["probabilities"] == wanted.probabilities.tolist()
-    assert (answer["request_id"], answer["unknown_fids"]) == ("7", wanted.unknown_fids)
-    assert answer["version"]["shards"][0]["epoch"] == 1
+    requested = {"context": context, "candidates": candidates, "event_ts_us": NOW_US}
+    respond = web.ask("/v1/predict", {**requested, "request_id": 7}).body
+    assert respond["probabilities"] == wanted.probabilities.tolist()
+    assert (respond["request_id"], respond["unknown_fids"]) == ("7", wanted.unknown_fids)
+    assert respond["version"]["shards"][0]["epoch"] == 1
 
 
 @pytest.mark.parametrize(
@@ -98,13 +98,13 @@ def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, can
 )
 def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -> None:
     web, client = both
-    with pytest.raises(RequestRefusedError) as refused:
+    with pytest.raises(RequestRefusedError) as rejected:
         client.predict(context, candidates)
     status, code, message = web.ask(
         "/v1/predict", {"context": context, "candidates": candidates}
     ).error
     assert (status, code) == (400, "INVALID_ARGUMENT")
-    assert str(refused.value).endswith(f"{code}: {message}")
+    assert str(rejected.value).endswith(f"{code}: {message}")
 
 
 @pytest.mark.parametrize(
@@ -130,10 +130,10 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-def test_what_is_no_request_is_told_why(both, body, told) -> None:
+def test_what_is_no_request_is_told_why(both, body, reported) -> None:
     status, code, message = both[0].ask("/v1/predict", body).error
     assert (status, code) == (400, "INVALID_ARGUMENT")
-    assert told in message
+    assert reported in message
 
 
 def test_what_php_and_windows_make_of_json_is_taken(both) -> None:
@@ -146,9 +146,9 @@ def test_a_request_that_explores_is_shown_what_grpc_shows(both) -> None:
     candidates = [{"item_id": item} for item in range(9)]
     explore = Explore(EpsilonGreedy(0.5), 3)
     wanted = client.predict(CONTEXT, candidates, request_id="r", explore=explore).slate
-    asked = {**USUAL, "candidates": candidates, "request_id": "r"}
-    asked["explore"] = {"epsilon_greedy": {"epsilon": 0.5}, "places": 3}
-    choices = web.ask("/v1/predict", asked).body["choices"]
+    requested = {**USUAL, "candidates": candidates, "request_id": "r"}
+    requested["explore"] = {"epsilon_greedy": {"epsilon": 0.5}, "places": 3}
+    choices = web.ask("/v1/predict", requested).body["choices"]
     assert [one["candidate"] for one in choices] == wanted.candidates.tolist()
 
 
@@ -164,8 +164,8 @@ def test_the_model_tells_its_features(both) -> None:
 def test_another_path_or_verb_is_told_those_there_are(both) -> None:
     web, _ = both
     assert "POST /v1/predict" in web.unchecked("/predict").error[2]
-    answer = web.unchecked("/v1/predict")
-    assert (answer.status, answer.headers["Allow"]) == (405, "POST")
+    respond = web.unchecked("/v1/predict")
+    assert (respond.status, respond.headers["Allow"]) == (405, "POST")
 
 
 def test_the_document_is_openapi(both) -> None:
@@ -181,8 +181,8 @@ def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
     preflight = {**page, "Access_Control_Request_Method": "POST"}
     denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
     assert (denied.status, "serve.tokens" in denied.error[2]) == (403, True)
-    for answer in (denied, both[0].ask("/v1/predict", USUAL, **page)):
-        assert "Access-Control-Allow-Origin" not in answer.headers
+    for respond in (denied, both[0].ask("/v1/predict", USUAL, **page)):
+        assert "Access-Control-Allow-Origin" not in respond.headers
     with served(tokens=(TokenSource("a-shop-token"),)) as (_, web):
         allowed = web.unchecked("/v1/predict", verb="OPTIONS", **preflight)
         assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
@@ -200,8 +200,8 @@ def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:
 
 def test_the_declared_charset_of_a_body_is_used(both) -> None:
     body = '{"requestId": "Zoë", "candidates": [{"position": 1, "item_id": 1}]}'.encode("latin-1")
-    answer = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
-    assert answer.body["request_id"] == "Zoë"
+    respond = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
+    assert respond.body["request_id"] == "Zoë"
 
 
 def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:
@@ -213,12 +213,12 @@ def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None
         assert web.ask("/readyz").status == 200
         server.withdraw()
         assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
-        answer = web.ask("/v1/predict", USUAL)
-        assert (answer.status, answer.headers["Connection"]) == (200, "close")
+        respond = web.ask("/v1/predict", USUAL)
+        assert (respond.status, respond.headers["Connection"]) == (200, "close")
     assert web.status("/healthz") is None
 
 
-def test_a_stop_finishes_the_call_under_way_and_waits_for_no_idle_client(
+def test_a_stop_finishes_the_call_in_flight_and_waits_for_no_idle_client(
     world, monkeypatch
 ) -> None:
     with (
@@ -228,15 +228,15 @@ def test_a_stop_finishes_the_call_under_way_and_waits_for_no_idle_client(
     ):
         web.send(idle, "/healthz")
         with held_up(world, monkeypatch) as begun:
-            answer = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            respond = threads.submit(web.unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             stopped = threads.submit(server.stop)
             until(lambda: web.status("/healthz") is None)
-        assert answer.result().status == 200
+        assert respond.result().status == 200
         assert stopped.result(DEADLINE_S)
 
 
-def test_calls_beyond_the_limit_are_refused_and_health_is_told_all_the_same(
+def test_calls_beyond_the_limit_are_rejected_and_health_is_told_all_the_same(
     world, monkeypatch
 ) -> None:
     with served(world, max_concurrent_requests=1) as (server, web), ThreadPoolExecutor() as threads:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.serving.server.answers import ModelAnswers
+    from trilith.serving.server.handlers import ModelHandlers
 
 pytestmark = pytest.mark.system
 
@@ -68,7 +68,7 @@ class Both:
 
     server: PredictServer
     client: PredictClient
-    candidate: ModelAnswers
+    candidate: ModelHandlers
     expected: dict[str, np.ndarray[Any, Any]]
 
 
@@ -91,15 +91,15 @@ def both(world: World) -> Iterator[Both]:
 
 def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
     client = both.client
-    for asked, name in (
+    for requested, name in (
         ("", MODEL),
         ("live", MODEL),
         ("candidate", CANDIDATE),
         (f"{CANDIDATE}@1", CANDIDATE),
     ):
-        answer = client.predict(CONTEXT, TWO, model=asked)
-        assert answer.model == name
-        np.testing.assert_array_equal(answer.probabilities, both.expected[name])
+        respond = client.predict(CONTEXT, TWO, model=requested)
+        assert respond.model == name
+        np.testing.assert_array_equal(respond.probabilities, both.expected[name])
     with pytest.raises(PredictError, match=f"it serves '{MODEL}', '{CANDIDATE}'"):
         client.predict(CONTEXT, TWO, model="x")
     described = client.get_model("candidate")
@@ -171,7 +171,7 @@ def test_impressions_have_what_every_model_reads(world: World) -> None:
     assert [(row["user_id"], row["region"]) for row in rows] == [(3, "north")] * 4
 
 
-def asking(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
+def requesting(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
     number = 0
     while not done.is_set():
         number += 1
@@ -198,8 +198,8 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
         seen.add(name)
 
     def ask_client(number: int) -> None:
-        answer = both.client.predict(CONTEXT, TWO, request_id=str(number))
-        check(answer.model, answer.probabilities)
+        respond = both.client.predict(CONTEXT, TWO, request_id=str(number))
+        check(respond.model, respond.probabilities)
 
     with grpc.insecure_channel(server.target) as channel:
         call = channel.unary_unary(
@@ -211,11 +211,11 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
         def ask_plainly(number: int) -> None:
             request = named_request(CONTEXT, TWO)
             request.request_id = f"plain {number}"
-            answer = call(request, timeout=DEADLINE_S)
-            check(answer.model, answer.probabilities)
+            respond = call(request, timeout=DEADLINE_S)
+            check(respond.model, respond.probabilities)
 
         threads = [
-            threading.Thread(target=asking, args=(ask, done, errors))
+            threading.Thread(target=requesting, args=(ask, done, errors))
             for ask in (ask_client, ask_plainly)
         ]
         for thread in threads:

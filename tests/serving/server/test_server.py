@@ -75,7 +75,7 @@ def watch_health(channel: grpc.Channel) -> Any:
     return stub.Watch(health_pb2.HealthCheckRequest(service=SERVICE), timeout=DEADLINE_S)
 
 
-def test_a_request_over_the_size_limit_is_refused(world: World) -> None:
+def test_a_request_over_the_size_limit_is_rejected(world: World) -> None:
     config = ServingConfig(max_message_bytes=2_000)
     with (
         world.server(config) as server,
@@ -91,17 +91,17 @@ def test_health_is_serving_from_ready_to_stop() -> None:
     server = world.server()
     server.start()
     with channel_to(server) as channel:
-        seen = (answer.status for answer in watch_health(channel))
+        seen = (respond.status for respond in watch_health(channel))
         assert next(seen) == NOT_SERVING
         assert health_of(channel, "") == NOT_SERVING
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(
                 pb.PredictRequest(
                     context={"position": pb.Value(int=1)}, candidates=[pb.Candidate()]
                 ),
                 timeout=DEADLINE_S,
             )
-        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert rejected.value.code() is grpc.StatusCode.UNAVAILABLE
         world.replica.apply(block(1))
         assert next(seen) == SERVING
         assert health_of(channel, "") == SERVING
@@ -137,8 +137,8 @@ def test_reflection_lists_the_services(server: PredictServer) -> None:
     with channel_to(server) as channel:
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
         request = reflection_pb2.ServerReflectionRequest(list_services="")
-        answer = next(stub.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S))
-    assert {service.name for service in answer.list_services_response.service} == {
+        respond = next(stub.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S))
+    assert {service.name for service in respond.list_services_response.service} == {
         "trilith.serving.v1.Predict",
         "grpc.health.v1.Health",
         "grpc.reflection.v1alpha.ServerReflection",
@@ -146,21 +146,21 @@ def test_reflection_lists_the_services(server: PredictServer) -> None:
 
 
 class BlockingPredictor(Predictor):
-    """Blocks predictions of more than one candidate until `go_on` is set."""
+    """Blocks predictions of more than one candidate until `resume` is set."""
 
     def __init__(self, world: World) -> None:
         super().__init__(SPEC, make_model, world.replica, world.clock)
         self.entered = threading.Semaphore(0)
-        self.go_on = threading.Event()
+        self.resume = threading.Event()
 
     def predict(self, query: Query) -> Prediction:
         if query.size > 1:
             self.entered.release()
-            assert self.go_on.wait(DEADLINE_S)
+            assert self.resume.wait(DEADLINE_S)
         return super().predict(query)
 
 
-def test_a_stop_lets_calls_under_way_finish_and_takes_no_more(world: World) -> None:
+def test_a_stop_lets_calls_in_flight_finish_and_takes_no_more(world: World) -> None:
     predictor = BlockingPredictor(world)
     server = PredictServer(predictor, world.clock)
     server.start()
@@ -170,18 +170,18 @@ def test_a_stop_lets_calls_under_way_finish_and_takes_no_more(world: World) -> N
         def call() -> None:
             answers.append(client.predict(CONTEXT, TWO))
 
-        under_way = threading.Thread(target=call)
-        under_way.start()
+        in_flight = threading.Thread(target=call)
+        in_flight.start()
         assert predictor.entered.acquire(timeout=DEADLINE_S)
         stopped: list[bool] = []
         stopping = threading.Thread(target=lambda: stopped.append(server.stop(DEADLINE_S)))
         stopping.start()
         with PredictClient(server.target, timeout_s=1.0) as late, pytest.raises(PredictError):
             late.predict(CONTEXT, TWO)
-        predictor.go_on.set()
-        under_way.join(DEADLINE_S)
+        predictor.resume.set()
+        in_flight.join(DEADLINE_S)
         stopping.join(DEADLINE_S)
-    assert [len(answer.probabilities) for answer in answers] == [2]
+    assert [len(respond.probabilities) for respond in answers] == [2]
     assert stopped == [True]
     assert server.wait(DEADLINE_S)
 
@@ -189,16 +189,16 @@ def test_a_stop_lets_calls_under_way_finish_and_takes_no_more(world: World) -> N
 def test_a_call_past_its_deadline_is_not_computed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    predictor, answer = BlockingPredictor(world), PredictService.Predict
+    predictor, respond = BlockingPredictor(world), PredictService.Predict
 
     def answer_the_late(
         service: PredictService, request: Any, context: grpc.ServicerContext
     ) -> bytes:
         # gRPC tells the client of the deadline first; the server hears of it a moment later.
         waiting = threading.Event()
-        while predictor.go_on.is_set() and context.is_active():
+        while predictor.resume.is_set() and context.is_active():
             waiting.wait(0.001)
-        return answer(service, request, context)
+        return respond(service, request, context)
 
     monkeypatch.setattr(PredictService, "Predict", answer_the_late)
     config = ServingConfig(threads=1)
@@ -213,14 +213,14 @@ def test_a_call_past_its_deadline_is_not_computed(
             with pytest.raises(grpc.RpcError) as late:
                 stub.Predict(request, timeout=0.05)
             assert late.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-            predictor.go_on.set()
+            predictor.resume.set()
             assert len(blocked.result(timeout=DEADLINE_S).probabilities) == 2
             # The late one, next in line for the only thread, was not computed.
             stub.GetModel(pb.GetModelRequest(), timeout=DEADLINE_S)
         assert not predictor.entered.acquire(blocking=False)
 
 
-def test_too_many_calls_at_once_are_refused(world: World) -> None:
+def test_too_many_calls_at_once_are_rejected(world: World) -> None:
     predictor = BlockingPredictor(world)
     config = ServingConfig(threads=1, max_concurrent_requests=1)
     with PredictServer(predictor, world.clock, config) as server, channel_to(server) as channel:
@@ -230,10 +230,10 @@ def test_too_many_calls_at_once_are_refused(world: World) -> None:
         )
         blocked = stub.Predict.future(request, timeout=DEADLINE_S)
         assert predictor.entered.acquire(timeout=DEADLINE_S)
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejected:
             stub.Predict(request, timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        predictor.go_on.set()
+        assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        predictor.resume.set()
         blocked.result(timeout=DEADLINE_S)
 
 
@@ -262,7 +262,7 @@ def test_a_client_asks_another_server_where_one_has_no_room(
             client.predict(CONTEXT, TWO[:1])
         with pytest.raises(BusyError, match="RESOURCE_EXHAUSTED"):
             alone.predict(CONTEXT, TWO[:1])
-        predictor.go_on.set()
+        predictor.resume.set()
         blocked.result(timeout=DEADLINE_S)
 
 

@@ -25,7 +25,7 @@ from trilith.serving.client.predict_client import RetrySettings
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import BusyError, PredictError, RequestRefusedError, ServerFaultError
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.server import answers
+from trilith.serving.server import handlers
 from trilith.serving.server.server import PredictServer
 
 if TYPE_CHECKING:
@@ -79,14 +79,14 @@ def test_a_prediction_does_not_wait_for_an_explanation(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Which takes as long as dozens of them; nor for those that wait for it, of which there is a most."""
-    monkeypatch.setattr(answers, "MOST_EXPLANATIONS", 1)
-    is_up, entered, go_on = threading.Event(), threading.Event(), threading.Event()
+    monkeypatch.setattr(handlers, "MOST_EXPLANATIONS", 1)
+    is_up, entered, resume = threading.Event(), threading.Event(), threading.Event()
 
     class Thorough(Predictor):
         def explain(self, query: Query, label: str = "") -> Any:
             if is_up.is_set():  # before, the server rehearses
                 entered.set()
-                assert go_on.wait(DEADLINE_S)
+                assert resume.wait(DEADLINE_S)
             return super().explain(query, label)
 
     predictor = Thorough(SPEC, make_model, world.replica, world.clock)
@@ -108,7 +108,7 @@ def test_a_prediction_does_not_wait_for_an_explanation(
             with pytest.raises(BusyError, match="too many Explain requests"):
                 client.explain(CONTEXT, {"item_id": 1})
         finally:
-            go_on.set()
+            resume.set()
             explaining.join(DEADLINE_S)
 
 
@@ -137,7 +137,7 @@ def test_the_model_describes_itself(client: PredictClient) -> None:
         (CONTEXT, [], "the request has no candidates"),
     ],
 )
-def test_a_wrong_request_is_refused_by_name(
+def test_a_wrong_request_is_rejected_by_name(
     client: PredictClient, context: Any, candidates: Any, message: str
 ) -> None:
     with pytest.raises(RequestRefusedError, match=f"INVALID_ARGUMENT: .*{message}"):
@@ -157,7 +157,7 @@ def test_a_long_message_still_reaches_the_client(client: PredictClient) -> None:
         client.predict(CONTEXT, [{"x" * 100_000: 1}])
 
 
-def test_more_candidates_than_allowed_are_refused(world: World) -> None:
+def test_more_candidates_than_allowed_are_rejected(world: World) -> None:
     with (
         world.server(ServingConfig(max_candidates=2)) as server,
         PredictClient(server.target, timeout_s=DEADLINE_S) as client,
@@ -197,7 +197,7 @@ def test_concurrent_clients_get_answers_of_one_model_while_blocks_are_applied(
 ) -> None:
     errors: list[Exception] = []
     done = threading.Event()
-    answered = [0] * 3
+    responded = [0] * 3
 
     def ask(number: int, target: str) -> None:
         try:
@@ -207,23 +207,23 @@ def test_concurrent_clients_get_answers_of_one_model_while_blocks_are_applied(
                     found = client.predict(CONTEXT, items).probabilities
                     assert np.isfinite(found).all()
                     assert found[0] == found[1]
-                    answered[number] += 1
+                    responded[number] += 1
         except (PredictError, AssertionError) as error:
             errors.append(error)
 
     with world.server() as server:
         threads = [
-            threading.Thread(target=ask, args=(i, server.target)) for i in range(len(answered))
+            threading.Thread(target=ask, args=(i, server.target)) for i in range(len(responded))
         ]
         for thread in threads:
             thread.start()
         deadline = time.monotonic() + DEADLINE_S
         epoch = 2
-        while epoch < 60 or (min(answered) < 3 and not errors and time.monotonic() < deadline):
+        while epoch < 60 or (min(responded) < 3 and not errors and time.monotonic() < deadline):
             world.replica.apply(block(epoch, base=epoch % 20 == 0))
             epoch += 1
         done.set()
         for thread in threads:
             thread.join(DEADLINE_S)
     assert not errors
-    assert min(answered) >= 3
+    assert min(responded) >= 3

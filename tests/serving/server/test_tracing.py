@@ -54,21 +54,21 @@ def test_a_prediction_is_part_of_its_callers_trace(provider: TracerProvider, wor
         with pytest.raises(PredictError):
             client.predict({"nothing": 1}, TWO)
     spans = {(span.name, span.kind): span for span in ended(exporter)[:2]}
-    asked, answered = spans[PREDICT, SpanKind.CLIENT], spans[PREDICT, SpanKind.SERVER]
-    assert asked.parent is not None
-    assert asked.parent.span_id == page.get_span_context().span_id
-    assert answered.parent is not None
-    assert answered.parent.span_id == asked.context.span_id
-    assert answered.attributes is not None
-    assert dict(answered.attributes) == {
+    requested, responded = spans[PREDICT, SpanKind.CLIENT], spans[PREDICT, SpanKind.SERVER]
+    assert requested.parent is not None
+    assert requested.parent.span_id == page.get_span_context().span_id
+    assert responded.parent is not None
+    assert responded.parent.span_id == requested.context.span_id
+    assert responded.attributes is not None
+    assert dict(responded.attributes) == {
         rpc_attributes.RPC_SYSTEM_NAME: "grpc",
         rpc_attributes.RPC_METHOD: PREDICT,
         rpc_attributes.RPC_STATUS_CODE: "OK",
     }
-    for refused in ended(exporter)[2:4]:
-        assert refused.status.status_code is StatusCode.ERROR
-        assert refused.attributes is not None
-        assert refused.attributes[rpc_attributes.RPC_STATUS_CODE] == "INVALID_ARGUMENT"
+    for rejected in ended(exporter)[2:4]:
+        assert rejected.status.status_code is StatusCode.ERROR
+        assert rejected.attributes is not None
+        assert rejected.attributes[rpc_attributes.RPC_STATUS_CODE] == "INVALID_ARGUMENT"
     # Health checks are nobody's business.
     assert {span.name for span in ended(exporter)} == {PREDICT, "page"}
 

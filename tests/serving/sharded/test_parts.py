@@ -80,7 +80,7 @@ def model() -> PartedModel:
     return PartedModel(KINDS["fm"])
 
 
-def _asked(predictor: Predictor) -> Prediction:
+def _requested(predictor: Predictor) -> Prediction:
     """A prediction of known and unknown ids."""
     request = packed_request(
         {"user_id": 3, "position": 1, "country": "SE"},
@@ -99,7 +99,7 @@ def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> No
     with PartServers(model, 3) as servers:
         servers.apply(model.blocks(1))
         front = servers.front(model.blocks(1), own)
-        expected, found = (_asked(model.predictor(one)) for one in (whole, front))
+        expected, found = (_requested(model.predictor(one)) for one in (whole, front))
     assert found.probabilities.tobytes() == expected.probabilities.tobytes()
     assert found.heads.keys() == expected.heads.keys()
     assert (found.version, found.staleness_s) == (expected.version, expected.staleness_s)
@@ -121,7 +121,7 @@ def test_parts_have_each_row_once_also_from_a_base() -> None:
 
 
 @pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "half", "1/2000", ""])
-def test_a_part_that_cannot_be_is_refused(text: str) -> None:
+def test_a_part_that_cannot_be_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="part"):
         Part.parse(text)
 
@@ -132,7 +132,7 @@ def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel
     with PartServers(model, 2) as servers:
         servers.apply(model.even_blocks(1))
         front = servers.front(model.even_blocks(1))
-        asked, seen = {TABLE: model.fids}, set[float]()
+        requested, seen = {TABLE: model.fids}, set[float]()
         shard_of = owner_of(SHARDS)(model.fids)
         replicas = [front.held, *servers.replicas]
         last = 60
@@ -151,7 +151,7 @@ def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel
         is_over = False
         while not is_over:
             is_over = not learner.is_alive()
-            found = front.read(asked)
+            found = front.read(requested)
             rows = found.rows[TABLE]
             assert (rows == rows[:, :1]).all()
             at_least = np.array([shard.epoch for shard in found.version.shards])[shard_of]
@@ -167,19 +167,19 @@ def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
     with PartServers(model, 2) as servers, PartChild() as child:
         servers.apply(model.blocks(1))
         front = servers.front(model.blocks(1), more={2: [child.target]})
-        expected = _asked(model.predictor(apply(model.replica(), model.blocks(1))))
+        expected = _requested(model.predictor(apply(model.replica(), model.blocks(1))))
         predictor = model.predictor(front)
         killer = threading.Thread(target=child.kill)
         more = 50
         while more:
-            assert _asked(predictor).probabilities.tobytes() == expected.probabilities.tobytes()
+            assert _requested(predictor).probabilities.tobytes() == expected.probabilities.tobytes()
             if not killer.is_alive():  # not begun, or done
                 more -= 1
                 if more == 25:
                     killer.start()
         servers.servers[1].stop(0.0)
         with pytest.raises(PartAwayError, match="cannot read part 2/2 of the model"):
-            _asked(predictor)
+            _requested(predictor)
 
 
 @pytest.mark.system
@@ -192,11 +192,11 @@ def test_a_part_without_room_is_busy_not_away(
         servers.apply(model.blocks(1))
         front = servers.front(model.blocks(1))
         [held] = servers.replicas
-        entered, go_on, read = threading.Event(), threading.Event(), held.read
+        entered, resume, read = threading.Event(), threading.Event(), held.read
 
         def slow(fids: Mapping[str, U64]) -> ModelWeights:
             entered.set()
-            assert go_on.wait(DEADLINE_S)
+            assert resume.wait(DEADLINE_S)
             return read(fids)
 
         monkeypatch.setattr(held, "read", slow)
@@ -205,7 +205,7 @@ def test_a_part_without_room_is_busy_not_away(
         assert entered.wait(DEADLINE_S)
         with pytest.raises(PartBusyError, match=r"part 1/1 .* RESOURCE_EXHAUSTED"):
             front.read({TABLE: model.fids})
-        go_on.set()
+        resume.set()
         first.join()
 
 
@@ -217,14 +217,17 @@ def test_a_server_opens_though_a_part_goes_while_it_tries_the_model_out(
         servers.apply(model.blocks(1))
         front = servers.front(model.blocks(1))
         server = PredictServer(model.predictor(front), ManualClock(NOW_US))
-        tries, rehearse = [PartAwayError("gone"), PartBusyError("full")], server._own.rehearse
+        tries, warm_up_model = (
+            [PartAwayError("gone"), PartBusyError("full")],
+            server._own.warm_up_model,
+        )
 
         def fail_twice(*, once: bool = False) -> None:
             if tries:
                 raise tries.pop()
-            rehearse(once=once)
+            warm_up_model(once=once)
 
-        monkeypatch.setattr(server._own, "rehearse", fail_twice)
+        monkeypatch.setattr(server._own, "warm_up_model", fail_twice)
         with server, PredictClient(server.target, timeout_s=DEADLINE_S) as client:
             wait_until_used(client, server.target)
         assert not tries
@@ -237,7 +240,7 @@ def test_a_server_of_another_part_or_model_is_not_read(model: PartedModel) -> No
         servers.servers.reverse()
         front = servers.front(model.blocks(1))
         with pytest.raises(PartAwayError, match="holds part 2/2, not 1/2; check the addresses"):
-            _asked(model.predictor(front))
+            _requested(model.predictor(front))
 
 
 def _version(*shards: tuple[int, int], name: str = "m") -> ModelVersion:
@@ -249,29 +252,29 @@ def test_a_generation_has_a_while_to_spread() -> None:
     clock = ManualClock()
     rule = SpreadingVersions("m", clock, spreading_s=5.0)
     old, new = _version((1, 9), (1, 9)), _version((1, 9), (2, 10))
-    assert rule.refusal(old) is None
-    assert rule.refusal(new) is None
+    assert rule.rejection(old) is None
+    assert rule.rejection(new) is None
     clock.advance_s(4)
-    assert rule.refusal(old) is None
+    assert rule.rejection(old) is None
     clock.advance_s(2)
-    assert "still at generation 1 of shard 1" in (rule.refusal(old) or "")
-    assert rule.refusal(new) is None
-    assert rule.refusal(_version((1, 9))) is None  # replicas change over to other shards
+    assert "still at generation 1 of shard 1" in (rule.rejection(old) or "")
+    assert rule.rejection(new) is None
+    assert rule.rejection(_version((1, 9))) is None  # replicas change over to other shards
     rule.pause(paused=True)
-    assert rule.refusal(old) is None
+    assert rule.rejection(old) is None
     rule.pause(paused=False)
-    assert rule.refusal(new) is None
-    assert rule.refusal(old) is None
+    assert rule.rejection(new) is None
+    assert rule.rejection(old) is None
     clock.advance_s(6)
-    assert rule.refusal(old) is not None
-    assert "job files differ" in (rule.refusal(_version((2, 10), name="other")) or "")
+    assert rule.rejection(old) is not None
+    assert "job files differ" in (rule.rejection(_version((2, 10), name="other")) or "")
 
 
 def test_checkpoints_are_not_mixed() -> None:
     rule = OneVersion(_version((1, 9), (1, 9)))
-    assert rule.refusal(_version((1, 9), (1, 9))) is None
+    assert rule.rejection(_version((1, 9), (1, 9))) is None
     assert "epoch 8 to 9, but this server serves 9" in (
-        rule.refusal(_version((1, 8), (1, 9))) or ""
+        rule.rejection(_version((1, 8), (1, 9))) or ""
     )
 
 
@@ -290,7 +293,7 @@ def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
         ([pb.WantedRows(table=TABLE)] * 2, "is requested twice"),
     ],
 )
-def test_a_malformed_request_for_rows_is_refused(
+def test_a_malformed_request_for_rows_is_rejected(
     model: PartedModel, tables: list[pb.WantedRows], said: str
 ) -> None:
     part = Part(1, 2)
@@ -300,6 +303,6 @@ def test_a_malformed_request_for_rows_is_refused(
         grpc.insecure_channel(server.target) as channel,
     ):
         request = pb.ReadRowsRequest(part=1, parts=2, tables=tables)
-        with pytest.raises(grpc.RpcError, match=said) as refused:
+        with pytest.raises(grpc.RpcError, match=said) as rejected:
             pb_grpc.RowsStub(channel).Read(request, timeout=DEADLINE_S)
-        assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT

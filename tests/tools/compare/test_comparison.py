@@ -10,14 +10,15 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.e2e.jobs import TORCH, write_job
-from tests.e2e.pages import check_self_contained
+from tests.e2e.slates import check_self_contained
 from tests.more import more
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
-from trilith.job import load_job, resolve
+from trilith.job import load_job
+from trilith.job.planner import resolve
 from trilith.ps.stream import title_of
-from trilith.tools.compare.comparison import Setting, compare
-from trilith.tools.compare.contenders import contending, settings_of, variation
+from trilith.tools.compare.comparison import TrialConfig, compare
+from trilith.tools.compare.configurations import job_variants, settings_of, variation
 from trilith.tools.compare.findings import findings
 
 if TYPE_CHECKING:
@@ -39,12 +40,12 @@ def run(*arguments: object) -> Result:
     return CliRunner().invoke(app, [str(argument) for argument in arguments])
 
 
-def figures_of(found: dict[str, Any]) -> dict[str, Any]:
+def metrics_of(found: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in found.items() if name not in _TIMES}
 
 
 @pytest.mark.parametrize("models", [MODELS, *more([WITH_TORCH])], ids=["built in", "torch"])
-def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path, models: str) -> None:
+def test_each_setting_has_the_metrics_that_it_has_alone(tmp_path: Path, models: str) -> None:
     """Bit for bit: metrics, windows, rows and the hash of all that was learned."""
     changes = {
         "source": {"format": "synthetic", "records": 6_000},
@@ -67,11 +68,11 @@ def test_each_setting_has_the_figures_that_it_has_alone(tmp_path: Path, models: 
         write_job(tmp_path, **changes, model=one["changes"]["model"])
         alone = run("train", job, "--digest", "--quiet", "--no-report", "--json", file)
         assert alone.exit_code == 0, alone.output
-        assert figures_of(json.loads(file.read_text())) == figures_of(one["alone"])
+        assert metrics_of(json.loads(file.read_text())) == metrics_of(one["alone"])
         assert one["compared"]["loss"] == pytest.approx(one["alone"]["log_loss"], abs=1e-12)
 
 
-def settings(tmp_path: Path, *dims: int) -> list[Setting]:
+def settings(tmp_path: Path, *dims: int) -> list[TrialConfig]:
     job = write_job(
         tmp_path,
         source={"format": "synthetic", "records": 70_000},
@@ -81,7 +82,7 @@ def settings(tmp_path: Path, *dims: int) -> list[Setting]:
     rate: KeyPath = ("tables", "default", "optimizer", "alpha")
     changes = [{rate: 0.1 * 0.001**n} for n in dims]
     return [
-        Setting(f"setting {n}", resolve(load_job(job, changes=c)))
+        TrialConfig(f"setting {n}", resolve(load_job(job, changes=c)))
         for n, c in zip(dims, changes, strict=True)
     ]
 
@@ -108,7 +109,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
         SystemClock(),
         stop,
         keep_all=True,
-        on_look=lambda looks: stop.set() if min(look.examples for look in looks) else None,
+        on_progress=lambda looks: stop.set() if min(look.examples for look in looks) else None,
     )
     assert all(one.error is None for one in found)
     assert findings(found) is not None
@@ -130,7 +131,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
         ("model.kind=logistic,fm", "--vary 'model={kind: …},{kind: …}'"),
     ],
 )
-def test_what_cannot_be_compared_is_refused_with_what_to_change(
+def test_what_cannot_be_compared_is_rejected_with_what_to_change(
     tmp_path: Path, vary: str, message: str
 ) -> None:
     job = write_job(tmp_path, model={"kind": "fm", "dim": 2})
@@ -156,14 +157,14 @@ def test_a_live_job_is_compared_on_its_history_from_nothing(
         features=[{"name": "user", "kind": "categorical"}],
     )
     settings = settings_of(
-        contending([job], [variation("model.dim=2,4")]), max_examples=None, keep_going=False
+        job_variants([job], [variation("model.dim=2,4")]), max_examples=None, keep_going=False
     )
     assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
     assert [one.plan.init_from for one in settings] == [None, None]
     assert caplog.text.count("stages.history only") == caplog.text.count("train from scratch") == 1
 
 
-def test_jobs_on_other_streams_are_refused(tmp_path: Path) -> None:
+def test_jobs_on_other_streams_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     one = write_job(tmp_path)
     other = write_job(tmp_path / "other", source={"format": "synthetic", "records": 3_000})

@@ -17,13 +17,14 @@ from tests.processes import wait_until_gone
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.errors import RunError
 from trilith.ingest.errors import SourceError, UnusableDataError
-from trilith.job import load_job, resolve
-from trilith.tools.compare.comparison import Setting, alone, compare
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.tools.compare.comparison import TrialConfig, compare, training_only
 from trilith.tools.compare.learner_processes import LearnerProcesses
 from trilith.tools.compare.learner_server import LearnerServer
 from trilith.tools.compare.packed_batches import pack, unpack
 from trilith.tools.compare.sent_stream import grouped
-from trilith.tools.compare.shared_batches import StreamOfSeveral
+from trilith.tools.compare.shared_batches import SharedTrialStream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.job.document import KeyPath
-    from trilith.tools.compare.comparison import Contender
-    from trilith.tools.compare.entrants import Look
+    from trilith.tools.compare.comparison import TrialResult
+    from trilith.tools.compare.trials import TrialProgress
 
 
 @pytest.fixture(scope="module")
@@ -46,21 +47,21 @@ def processes(server: LearnerServer) -> LearnerProcesses:
     return LearnerProcesses(server)
 
 
-def settings(folder: Path, **changes: Any) -> list[Setting]:
+def settings(folder: Path, **changes: Any) -> list[TrialConfig]:
     """Three of a job, for two processes."""
     job = write_job(folder, **changes)
     rates: list[dict[KeyPath, Any]] = [
         {("tables", "default", "optimizer"): {"kind": "ftrl", "alpha": a}}
         for a in (0.2, 0.19, 1e-6)
     ]
-    return [Setting(str(n), resolve(load_job(job, changes=c))) for n, c in enumerate(rates)]
+    return [TrialConfig(str(n), resolve(load_job(job, changes=c))) for n, c in enumerate(rates)]
 
 
 def run(
-    processes: LearnerProcesses | None, chosen: Sequence[Setting], **options: Any
-) -> list[Contender]:
+    processes: LearnerProcesses | None, chosen: Sequence[TrialConfig], **options: Any
+) -> list[TrialResult]:
     if processes is not None:
-        processes.compile([alone(one.plan) for one in chosen])
+        processes.compile([training_only(one.plan) for one in chosen])
     stop = options.pop("stop", threading.Event())
     return compare(chosen, SystemClock(), stop, processes=processes, **options)
 
@@ -87,12 +88,12 @@ def test_they_come_to_what_they_come_to_in_one_process(
 def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProcesses) -> None:
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
 
-    def kill(looks: Sequence[Look]) -> None:
+    def kill(looks: Sequence[TrialProgress]) -> None:
         if min(look.examples for look in looks):
             os.kill(processes.pids[0], signal.SIGKILL)
 
     with pytest.raises(RunError, match="the process that was training 0 was killed"):
-        run(processes, chosen, keep_all=True, on_look=kill)
+        run(processes, chosen, keep_all=True, on_progress=kill)
     wait_until_gone(processes.pids)
 
 
@@ -102,12 +103,12 @@ def test_what_is_known_stays_where_it_is_stopped(
 ) -> None:
     stop = threading.Event()
 
-    def end(looks: Sequence[Look]) -> None:
+    def end(looks: Sequence[TrialProgress]) -> None:
         if min(look.examples for look in looks):
             stop.set()
 
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
-    found = run(processes, chosen, keep_all=True, stop=stop, on_look=end)
+    found = run(processes, chosen, keep_all=True, stop=stop, on_progress=end)
     assert all(one.error is None and one.progress.examples for one in found)
     wait_until_gone(processes.pids)
 
@@ -148,8 +149,8 @@ def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:
         source={"format": "synthetic", "records": 600},
         train={"batch_size": 100, "passes": 2, "metrics": {"group_by": ["device"]}},
     )
-    plan = alone(resolve(load_job(job)))
-    stream = StreamOfSeveral(plan, with_lookups=True)
+    plan = training_only(resolve(load_job(job)))
+    stream = SharedTrialStream(plan, with_lookups=True)
     batches = stream.read(ManualClock(), plan.source.partitions(), [{}], lambda: False)
     count = 0
     for prepared in batches:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from trilith.tools.compare.blocks import BLOCKS, Blocks, BlockSums, aligned
-from trilith.tools.compare.hopeless import Hopeless
+from trilith.tools.compare.early_stopping import EarlyStopping
 from trilith.tools.compare.paired import (
     auc_of,
     calibration_of,
@@ -133,7 +133,7 @@ def looks(losses: np.ndarray, doublings: range) -> list[Blocks]:
 
 def judged(models: list[np.ndarray], doublings: range) -> dict[int, int]:
     """Which models are stopped, and at what doubling."""
-    hopeless = Hopeless()
+    hopeless = EarlyStopping()
     stopped: dict[int, int] = {}
     seen = [looks(losses, doublings) for losses in models]
     for place, doubling in enumerate(doublings):

@@ -54,12 +54,12 @@ def test_one_that_is_restored_judges_alike() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"nothing of the kind", b"\x78\x01"])
-def test_other_bytes_are_refused(data: bytes) -> None:
+def test_other_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(GuardError):
         restore_guard(Guard(COLUMNS, SETTINGS), data)
 
 
-def test_what_was_learned_of_other_columns_is_refused() -> None:
+def test_what_was_learned_of_other_columns_is_rejected() -> None:
     guard, _ = trained(2)
     with pytest.raises(GuardError, match="different columns"):
         restore_guard(Guard(ObservedColumns(("user",)), SETTINGS), encode_guard(guard))

@@ -14,7 +14,7 @@ from trilith.model.tiers import BASE
 from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
-from trilith.worker.guard.windows import StreamWindows
+from trilith.worker.guard.windows import GuardWindows
 
 S = 1_000_000
 COLUMNS = ObservedColumns(("user", "tags"), ("price",))
@@ -73,29 +73,29 @@ def test_new_ids_are_told_once_they_are_remembered_long_enough() -> None:
         users = 5 if second < 40 else 9
         own.observe(batch(1_000 + second, 50, users=users), np.full(50, 0.5, np.float32), None)
         windows = own.observed().windows
-    told = {number: tuple(seen.unseen[0]) for number, seen in windows.items()}
-    assert told[101] == (0, 0)
-    assert told[103] == (100, 0)
-    assert told[104] == (100, 4)
-    assert told[105] == (100, 0)
+    reported = {number: tuple(seen.unseen[0]) for number, seen in windows.items()}
+    assert reported[101] == (0, 0)
+    assert reported[103] == (100, 0)
+    assert reported[104] == (100, 4)
+    assert reported[105] == (100, 0)
 
 
 def test_a_state_that_was_told_is_not_changed_any_more() -> None:
     own = observer()
     own.observe(batch(101.0, 30), np.full(30, 0.5, np.float32), None)
-    told = own.observed()
+    reported = own.observed()
     own.observe(batch(102.0, 30), np.full(30, 0.5, np.float32), None)
-    assert (told.windows[10].examples, own.observed().windows[10].examples) == (30, 60)
+    assert (reported.windows[10].examples, own.observed().windows[10].examples) == (30, 60)
 
 
 def test_a_window_is_over_once_all_workers_have_passed_it() -> None:
-    windows = StreamWindows(COLUMNS, SETTINGS.window_s)
+    windows = GuardWindows(COLUMNS, SETTINGS.window_s)
     workers = {name: observer() for name in "ab"}
 
     def learn(name: str, second: float) -> list[tuple[int, float]]:
         own = workers[name]
         own.observe(batch(second, 20), np.full(20, 0.5, np.float32), None)
-        windows.note(name, own.observed())
+        windows.record(name, own.observed())
         return [(number, seen.examples) for number, seen in windows.closed(workers)]
 
     assert learn("a", 101) == learn("b", 101) == []

@@ -33,7 +33,7 @@ def examples(seed: int, n: int = 200) -> tuple[F32, F32, I64, list[str], F32]:
     return predictions, labels, np.arange(n) * SECOND, groups, rng.gamma(2, 1, n).astype(np.float32)
 
 
-def test_the_figures_are_those_of_their_definitions() -> None:
+def test_the_metrics_are_those_of_their_definitions() -> None:
     found, labels, times, groups, weights = examples(1)
     metrics = ProgressiveMetrics(SPEC)
     metrics.update(found, labels, times, {"g": groups}, weights=weights)
@@ -56,8 +56,8 @@ def test_the_figures_are_those_of_their_definitions() -> None:
     assert shown["rmse_of_guessing"] == pytest.approx(mean((y - label) ** 2) ** 0.5, rel=1e-4)
     assert shown["mae"] == pytest.approx(mean(np.abs(p - y)), rel=1e-4)
     assert shown["poisson_deviance"] == pytest.approx(deviance(p), rel=1e-4)
-    guessing = deviance(np.full_like(y, label))
-    assert shown["poisson_deviance_of_guessing"] == pytest.approx(guessing, rel=1e-4)
+    baseline = deviance(np.full_like(y, label))
+    assert shown["poisson_deviance_of_guessing"] == pytest.approx(baseline, rel=1e-4)
     assert (total.auc, total.log_loss, metrics.ranking(), metrics.freshness()) == (None,) * 4
 
 

@@ -88,7 +88,7 @@ def test_each_metric_equals_its_definition(
     for number, impression in enumerate(shown):
         update(metrics, [(number, *one) for one in impression], 0)
     found = measured(metrics)
-    assert found.figures() == {
+    assert found.metrics() == {
         name: None if value is None else pytest.approx(value, abs=2 * RESOLUTION)
         for name, value in reference(shown, k).items()
     }

@@ -44,7 +44,7 @@ def test_a_restored_state_goes_on_as_the_original(seed: int, exact_limit: int) -
         ({"groups": {"g": {"values": ["a"]}}}, "invalid metrics state"),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused(change: dict[str, object], said: str) -> None:
+def test_a_state_that_does_not_fit_is_rejected(change: dict[str, object], said: str) -> None:
     spec = MetricsSpec(window_s=30, group_by=("g",), frozen_s=None)
     state = fed(spec, 1, 100, []).to_dict()
     metrics = fed(spec, 2, 100, [])
@@ -55,7 +55,7 @@ def test_a_state_that_does_not_fit_is_refused(change: dict[str, object], said: s
         ProgressiveMetrics.from_dict({}, spec)
 
 
-def test_sums_of_more_cells_than_there_are_bins_are_refused() -> None:
+def test_sums_of_more_cells_than_there_are_bins_are_rejected() -> None:
     state = ProgressiveMetrics(MetricsSpec(total_bins=4, frozen_s=None)).to_dict()
     state["total"] |= {"gaps": b"\x01\x08", "counts": b"\x01\x01"}
     with pytest.raises(MetricsError, match="more sums than these settings allow"):

@@ -75,7 +75,7 @@ def contents(batch: MicroBatch) -> tuple[object, ...]:
         batch.places.tolist(),
         batch.columns.to_pydict(),
         batch.event_ts_us.tolist(),
-        list(batch.misfits),
+        list(batch.invalid_records),
         order_of([batch]),
     )
 

@@ -153,7 +153,7 @@ def test_what_some_shard_has_and_is_gone_from_a_live_stream_is_counted_as_lost()
         source, TIMED, columns=("value",), batch_size=10, is_over=lambda: source.waits > 0
     )
     found = list(reader.read(["p0"], [{"p0": 0}, {"p0": 5}]))
-    assert [len(batch.misfits) for batch in found] == [0, 2]
+    assert [len(batch.invalid_records) for batch in found] == [0, 2]
 
 
 @pytest.mark.parametrize("is_lacking", [False, True])
@@ -172,10 +172,10 @@ def test_a_file_system_that_fails_for_two_minutes_costs_no_record(is_lacking: bo
     reader = StreamReader(
         source, TIMED, columns=("value",), batch_size=10, is_over=lambda: source.waits > 20_000
     )
-    standings = [{"p0": 0, "p1": 0}, {"p0": 5 * is_lacking, "p1": 0}]
-    found = list(reader.read(["p0", "p1"], standings))
+    states = [{"p0": 0, "p1": 0}, {"p0": 5 * is_lacking, "p1": 0}]
+    found = list(reader.read(["p0", "p1"], states))
     assert sum(len(batch.places) for batch in found) == 7
-    assert not [one for batch in found for one in batch.misfits]
+    assert not [one for batch in found for one in batch.invalid_records]
 
 
 def test_what_some_shard_has_is_waited_for_while_nobody_answers() -> None:
@@ -194,4 +194,4 @@ def test_what_some_shard_has_is_waited_for_while_nobody_answers() -> None:
         source, TIMED, columns=("value",), batch_size=10, is_over=lambda: source.waits > 20
     )
     found = list(reader.read(["p0"], [{"p0": 0}, {"p0": 5}]))
-    assert [(len(batch.places), len(batch.misfits)) for batch in found] == [(5, 0)]
+    assert [(len(batch.places), len(batch.invalid_records)) for batch in found] == [(5, 0)]

@@ -42,7 +42,7 @@ def check(one: Prepared, original: MicroBatch, bad: set[int]) -> None:
     assert one.records.spans == one.batch.spans == original.spans
     assert one.records.places.tolist() == [p for p in original.places.tolist() if p not in bad]
     assert one.batch.size == len(one.records.places)
-    assert {misfit.place for misfit in one.records.misfits} == bad
+    assert {invalid_record.place for invalid_record in one.records.invalid_records} == bad
     assert all(r.reason for r in one.records.rejected)
     identities = [fid & ((1 << 48) - 1) for fid in one.batch.columns["user"].fids.tolist()]
     assert identities == one.records.columns.column("user").to_pylist()
@@ -73,7 +73,7 @@ def test_batches_prepared_together_are_those_prepared_alone(
     for one, other in zip(together, prepare(alone, EXAMPLES, ManualClock(5)), strict=True):
         whole(one.records)
         assert one.records.places.tolist() == other.records.places.tolist()
-        assert list(one.records.misfits) == list(other.records.misfits)
+        assert list(one.records.invalid_records) == list(other.records.invalid_records)
         assert one.records.columns.equals(other.records.columns)
         assert described(one.batch) == described(other.batch)
 
@@ -114,7 +114,7 @@ def test_a_time_that_is_not_believed_is_that_of_the_record_before(absurd: set[in
     believed = [row for row in range(12) if row not in absurd]
     expected = [max((b for b in believed if b <= row), default=believed[0]) for row in range(12)]
     assert one.batch.event_ts_us.tolist() == raw.event_ts_us[expected].tolist()
-    assert (one.retimed, one.records.misfits) == (len(absurd), ())
+    assert (one.retimed, one.records.invalid_records) == (len(absurd), ())
 
 
 def test_a_batch_without_any_believed_time_is_rejected() -> None:

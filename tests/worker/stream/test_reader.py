@@ -64,7 +64,7 @@ def contents(batches: Iterable[MicroBatch]) -> list[tuple[object, ...]]:
             batch.columns.to_pydict(),
             batch.event_ts_us.tolist(),
             order_of([batch]),
-            list(batch.misfits),
+            list(batch.invalid_records),
         )
         for batch in batches
     ]
@@ -72,15 +72,15 @@ def contents(batches: Iterable[MicroBatch]) -> list[tuple[object, ...]]:
 
 def resumed(
     source: ListSource,
-    standings: Sequence[Positions],
+    states: Sequence[Positions],
     batch_size: int,
     *,
     only_uneven: bool = False,
 ) -> list[MicroBatch]:
     names = source.partitions()
-    place = sum(min(each.get(name, 0) for each in standings) for name in names)
+    place = sum(min(each.get(name, 0) for each in states) for name in names)
     reader = reader_of(source, batch_size, JUMP)
-    found = list(reader.read(names, standings, place=place, only_uneven=only_uneven))
+    found = list(reader.read(names, states, place=place, only_uneven=only_uneven))
     for batch in found:
         whole(batch)
         assert batch.begin == place < batch.end <= batch.begin + batch_size
@@ -129,15 +129,15 @@ def test_a_resumed_stream_gives_each_shard_the_same_batches_that_it_lacks(
 ) -> None:
     first = read(timed_source(times, [5], bad), batch, JUMP)
     ends = [min(end, len(first)) for end in ends]
-    standings = [positions_after(first[:end]) for end in ends]
-    again = resumed(timed_source(times, chunks, bad), standings, batch)
+    states = [positions_after(first[:end]) for end in ends]
+    again = resumed(timed_source(times, chunks, bad), states, batch)
     assert contents(again) == contents(first[min(ends) :])
-    for end, standing in zip(ends, standings, strict=True):
-        shard = ToyShard.at(standing)
+    for end, state in zip(ends, states, strict=True):
+        shard = ToyShard.at(state)
         for each in again:
             shard.push(each)
         assert shard.taken == order_of(first[end:])
-    uneven = resumed(timed_source(times, chunks, bad), standings, batch, only_uneven=True)
+    uneven = resumed(timed_source(times, chunks, bad), states, batch, only_uneven=True)
     assert contents(uneven) == contents(first[min(ends) : max(ends)])
 
 
@@ -147,7 +147,7 @@ def positions_after(batches: Sequence[MicroBatch]) -> Positions:
 
 @given(
     times=partitions,
-    standings=st.lists(
+    states=st.lists(
         st.dictionaries(st.sampled_from(["p0", "p1", "p2", "p3"]), st.integers(0, 25)),
         min_size=1,
         max_size=4,
@@ -157,21 +157,21 @@ def positions_after(batches: Sequence[MicroBatch]) -> Positions:
 )
 @settings(max_examples=300)
 def test_wherever_shards_stand_each_gets_the_rest_of_every_partition_once(
-    times: Times, standings: list[Positions], chunks: list[int], batch: int
+    times: Times, states: list[Positions], chunks: list[int], batch: int
 ) -> None:
     """Also where several workers have fed them, and no shard is ahead of another in all."""
-    standings = [within(each, times) for each in standings]
-    shards = [ToyShard.at(each) for each in standings]
-    for each in resumed(timed_source(times, chunks), standings, batch):
+    states = [within(each, times) for each in states]
+    shards = [ToyShard.at(each) for each in states]
+    for each in resumed(timed_source(times, chunks), states, batch):
         for shard in shards:
             shard.push(each)
-    for shard, standing in zip(shards, standings, strict=True):
-        assert by_partition(shard.taken) == rest_of(times, standing)
+    for shard, state in zip(shards, states, strict=True):
+        assert by_partition(shard.taken) == rest_of(times, state)
 
 
-def within(standing: Positions, times: Times) -> Positions:
+def within(state: Positions, times: Times) -> Positions:
     """A position of 0 is that of a shard which has seen nothing, and may be lacking."""
-    reached = {name: min(at, len(times[name])) for name, at in standing.items() if name in times}
+    reached = {name: min(at, len(times[name])) for name, at in state.items() if name in times}
     return {name: at for name, at in reached.items() if at}
 
 
@@ -182,8 +182,8 @@ def by_partition(records: Iterable[Record]) -> dict[str, list[int]]:
     return found
 
 
-def rest_of(times: Mapping[str, Sequence[object]], standing: Positions) -> dict[str, list[int]]:
-    rest = {name: list(range(standing.get(name, 0), len(each))) for name, each in times.items()}
+def rest_of(times: Mapping[str, Sequence[object]], state: Positions) -> dict[str, list[int]]:
+    rest = {name: list(range(state.get(name, 0), len(each))) for name, each in times.items()}
     return {name: offsets for name, offsets in rest.items() if offsets}
 
 
@@ -199,15 +199,15 @@ def test_a_partition_that_has_turned_up_since_disturbs_nothing(
     """However early its times, and wherever its name sorts."""
     first = read(timed_source(times), batch, JUMP)
     ends = [min(end, len(first)) for end in ends]
-    standings = [positions_after(first[:end]) for end in ends]
-    shards = [ToyShard.at(each) for each in standings]
+    states = [positions_after(first[:end]) for end in ends]
+    shards = [ToyShard.at(each) for each in states]
     grown = {"a": new, **times, "z": new}
-    again = resumed(timed_source(grown), standings, batch)
+    again = resumed(timed_source(grown), states, batch)
     for each in again:
         for shard in shards:
             shard.push(each)
-    for shard, standing in zip(shards, standings, strict=True):
-        assert by_partition(shard.taken) == rest_of(grown, standing)
+    for shard, state in zip(shards, states, strict=True):
+        assert by_partition(shard.taken) == rest_of(grown, state)
     # What some shard had taken before comes again as it was.
     assert contents(again[: max(ends) - min(ends)]) == contents(first[min(ends) : max(ends)])
 
@@ -224,25 +224,25 @@ def test_what_some_shard_has_and_cannot_be_read_again_is_told_and_passed(
     """A partition has vanished, or breaks off before where a shard stands; the others are read whole."""
     first = read(timed_source(times), batch, JUMP)
     ends = [min(end, len(first)) for end in ends]
-    standings = [positions_after(first[:end]) for end in ends]
-    shards = [ToyShard.at(each) for each in standings]
+    states = [positions_after(first[:end]) for end in ends]
+    shards = [ToyShard.at(each) for each in states]
     source = timed_source(times)
     source.breaks["p0"] = left = min(left, len(times["p0"]))
-    place = sum(min(each.get(name, 0) for each in standings) for name in times)
+    place = sum(min(each.get(name, 0) for each in states) for name in times)
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match="p0 at record"):
-        found.extend(reader_of(source, batch, JUMP).read(list(times), standings, place=place))
+        found.extend(reader_of(source, batch, JUMP).read(list(times), states, place=place))
     for each in found:
         whole(each)
         assert each.begin == place < each.end <= place + batch
         place = each.end
         for shard in shards:
             shard.push(each)
-    furthest = max(each.get("p0", 0) for each in standings)
-    lowest = min(each.get("p0", 0) for each in standings)
+    furthest = max(each.get("p0", 0) for each in states)
+    lowest = min(each.get("p0", 0) for each in states)
     readable = {**times, "p0": times["p0"][: max(left, furthest)]}
-    for shard, standing in zip(shards, standings, strict=True):
-        assert by_partition(shard.taken) == rest_of(readable, standing)
+    for shard, state in zip(shards, states, strict=True):
+        assert by_partition(shard.taken) == rest_of(readable, state)
     lost = [r.offset for each in found for r in each.rejected if r.reason == LOST]
     assert lost == list(range(max(left, lowest), furthest))
 

@@ -107,7 +107,7 @@ def test_what_is_gone_is_not_replayed_and_said_once(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize("share", [0.0, 0.51, float("nan")])
-def test_a_share_that_cannot_be_is_refused(share: float) -> None:
+def test_a_share_that_cannot_be_is_rejected(share: float) -> None:
     with pytest.raises(SourceSpecError, match="set it above 0 and up to"):
         ReplaySpec(share)
 

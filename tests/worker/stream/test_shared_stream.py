@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.system
 
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 
 
 def never() -> bool:
@@ -32,7 +32,7 @@ def in_threads(*bodies: Callable[[], object]) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(_PATIENCE_S)
+        thread.join(_TIMEOUT_S)
         assert not thread.is_alive()
 
 
@@ -98,7 +98,7 @@ def test_one_who_waits_ends_once_it_is_left() -> None:
     reader = threading.Thread(target=lambda: got.extend(stream.follow(0, left.is_set)), daemon=True)
     reader.start()
     left.set()
-    reader.join(_PATIENCE_S)
+    reader.join(_TIMEOUT_S)
     assert not reader.is_alive()
     assert [*stream.follow(1, never)] == [*range(100)]
 

@@ -52,7 +52,9 @@ def test_batches_are_those_without_skips_minus_the_skipped_records(
         assert one.event_ts_us.tolist() == other.event_ts_us[kept].tolist()
         assert one.columns.to_pylist() == [other.columns.to_pylist()[row] for row in kept]
         assert one.columns.schema == other.columns.schema
-        assert list(one.misfits) == [each for each in other.misfits if each.place not in out]
+        assert list(one.invalid_records) == [
+            each for each in other.invalid_records if each.place not in out
+        ]
 
 
 def test_leaving_early_closes_the_source() -> None:

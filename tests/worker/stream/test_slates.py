@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from tests.e2e.jobs import job_text
 from tests.worker.counted import Page, Stream, assert_same_rows, counted, learn, new_shards
 from tests.worker.streams import UNTIMED, ListSource, whole
-from trilith.job import parse_job, resolve
+from trilith.job import parse_job
+from trilith.job.planner import resolve
 from trilith.model import slates
 from trilith.model.missing import USUAL_MISSING
 from trilith.worker.stream import slates as stream_slates

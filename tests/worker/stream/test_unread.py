@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tests.worker.streams import UNTIMED, ListSource
-from trilith.ingest.stream.events import Unread, quiet_chunk
+from trilith.ingest.stream.events import ReadFailures, quiet_chunk
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class TornSource(ListSource):
         return self.away
 
 
-def read_to_quiet(source: TornSource, unread: Unread) -> int:
+def read_to_quiet(source: TornSource, unread: ReadFailures) -> int:
     """How many records are read until there are no more."""
     reader = StreamReader(
         source,
@@ -42,14 +42,14 @@ def read_to_quiet(source: TornSource, unread: Unread) -> int:
         columns=("value",),
         batch_size=4,
         is_over=lambda: True,
-        on_broken=unread.note,
+        on_broken=unread.record,
     )
     return sum(batch.end - batch.begin for batch in reader.read([*source.sizes], [{}]))
 
 
 def test_a_partition_that_breaks_off_is_told_of_until_it_is_tried_anew() -> None:
     source = TornSource({"a": 8, "b": 8}, breaks={"b": 4})
-    unread = Unread(source)
+    unread = ReadFailures(source)
     assert unread() is None
     assert read_to_quiet(source, unread) == 12
     assert unread() == "b at record 4: torn"
@@ -61,4 +61,4 @@ def test_a_partition_that_breaks_off_is_told_of_until_it_is_tried_anew() -> None
 
 def test_a_source_that_cannot_be_reached_says_so_itself() -> None:
     source = TornSource({"a": 8}, away="no broker answers")
-    assert Unread(source)() == "no broker answers"
+    assert ReadFailures(source)() == "no broker answers"

@@ -49,7 +49,7 @@ class Operated:
         stop_at: int | None = None,
         skips: Skips | None = None,
         serve: bool = False,
-        go_on_from: ResumeSpec | None = None,
+        resume_from: ResumeSpec | None = None,
     ) -> None:
         self.answers: dict[int, Any] = {}
         self.errors: dict[int, BaseException] = {}
@@ -70,8 +70,8 @@ class Operated:
             clock=self.clock,
             serve=serve,
             on_batch=self._observe,
-            go_on_from=go_on_from,
-            say=self.said.append,
+            resume_from=resume_from,
+            notify=self.said.append,
         )
         if skips is not None:
             self.run.coordinator.job.ownership.skips = skips
@@ -100,7 +100,7 @@ class Operated:
         self.clock.advance_s(0.02)
         if number == self._stop_at:
             self.stop.set()
-        is_over = number not in self._at or self._beside(lambda: self._ask(number))
+        is_over = number not in self._at or self._beside(lambda: self._request(number))
         # What still goes on waits for the worker, and a checkpoint would wait for both.
         if self._commits and number % 2 == 0 and is_over:
             self._beside(self._commit)
@@ -110,7 +110,7 @@ class Operated:
         with suppress(PsError):
             self.run.coordinator.checkpoints.commit()
 
-    def _ask(self, number: int) -> None:
+    def _request(self, number: int) -> None:
         try:
             self.answers[number] = self._at[number](self.run)
         except BaseException as error:  # noqa: BLE001  # the test looks at it
@@ -156,11 +156,11 @@ def result(run: LocalRun, progress: RunProgress) -> dict[str, Any]:
 def rows_of(run: LocalRun, table: str) -> list[TableDelta]:
     """The rows of a table, by shard."""
     leaders = run.coordinator.job.leaders.all()
-    return [led.seat.port.base().tables[table] for _, led in sorted(leaders.items())]  # type: ignore[attr-defined]
+    return [led.instance.port.base().tables[table] for _, led in sorted(leaders.items())]  # type: ignore[attr-defined]
 
 
 @contextmanager
-def standing_still(run: LocalRun) -> Iterator[None]:
+def state_still(run: LocalRun) -> Iterator[None]:
     """No batch between the steps of what an operator does: on a busy machine, that could be all."""
     run.target.pause("training")
     try:
@@ -195,7 +195,7 @@ def caught_up(run: LocalRun) -> None:
     """Wait until every replica serves what the shards hold."""
     job = run.coordinator.job
     if job.lifecycle.stopped.is_set():
-        leaders = [led.seat.port.hello().cursor for _, led in sorted(job.leaders.all().items())]
+        leaders = [led.instance.port.hello().cursor for _, led in sorted(job.leaders.all().items())]
         epochs = [0 if at is None else at.epoch for at in leaders]
     else:
         epochs = [run.coordinator.checkpoints.seal()] * job.shards

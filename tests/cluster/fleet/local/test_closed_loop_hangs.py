@@ -18,17 +18,17 @@ from trilith.ingest.errors import SourceError
 @pytest.mark.system
 def test_a_joiner_that_cannot_open_its_streams_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(closed_loop, "_OPEN_S", 0.01)
-    clock, asked, answers = ManualClock(), threading.Event(), threading.Event()
+    clock, requested, answers = ManualClock(), threading.Event(), threading.Event()
 
     def hang() -> None:
-        asked.set()
+        requested.set()
         answers.wait()
         raise SourceError("impressions", 0, "they are gone")
 
     loop = ClosedLoop(replace(plan_of(Job()), open_join=hang), clock, print)  # type: ignore[arg-type]
     try:
         loop.start()
-        asked.wait()
+        requested.wait()
         clock.advance_s(60.0)
         until(lambda: loop.joining and loop.joining.stalled_s == 60.0, "it is told")
     finally:

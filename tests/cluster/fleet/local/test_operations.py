@@ -16,7 +16,7 @@ from tests.cluster.fleet.local.operated import (
     places,
     positions,
     some_checkpoint,
-    standing_still,
+    state_still,
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.system
 def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
     def operate(run: LocalRun) -> None:
         target = run.target
-        with standing_still(run):
+        with state_still(run):
             early = some_checkpoint(run, 2).epoch
             target.rollback(early, {}, dry_run=True)
             target.rollback(early, {"synthetic-0": ((2_000, 2_100),)}, dry_run=False)
@@ -75,7 +75,7 @@ def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
 
 def test_who_reads_the_store_holds_up_nobody_who_restores(tmp_path: Path) -> None:
     def read(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             store = run.coordinator.job.store.checkpoints("a test")
             run.coordinator.checkpoints.commit()
             with store.reading():
@@ -95,12 +95,12 @@ def test_a_replaced_leader_seals_and_learns_nothing_more() -> None:
         run.target.failover(1)
         after = leaders.of(1)
         assert after is not None
-        assert after.seat is not before.seat
-        until(lambda: before.seat.port.hello().role == "following", "it stands by")
+        assert after.instance is not before.instance
+        until(lambda: before.instance.port.hello().role == "following", "it stands by")
         with pytest.raises(NotLeadingError):
             old.positions()
         with pytest.raises(NotLeadingError):
-            before.seat.port.seal(term, 10**6, 0)
+            before.instance.port.seal(term, 10**6, 0)
 
     run = Operated(Job("counting", shards=2, standbys=1), {8: fail_over})
     run.to_the_end()
@@ -151,7 +151,7 @@ def test_what_was_not_published_is_caught_up_with_in_one_block() -> None:
 
     def resume(run: LocalRun) -> None:
         [replica] = run.fleet.replica_processes
-        with standing_still(run):
+        with state_still(run):
             at_rest(run)
             before, bases = places(replica.replica), bases_read(replica)
             sealed = run.coordinator.checkpoints.seal()
@@ -191,7 +191,7 @@ def test_a_snapshot_is_aligned_and_stays(tmp_path: Path) -> None:
     point = run.answers[5]
     assert point.pinned_by == "monday"
     assert point.aligned
-    found = Operated(job, go_on_from=ResumeSpec(point.epoch))
+    found = Operated(job, resume_from=ResumeSpec(point.epoch))
     assert f"resumed at epoch {point.epoch}" in found.said[-1]
     assert found.to_the_end() == whole
 
@@ -231,20 +231,20 @@ def test_an_operator_sees_tables_rows_and_slots() -> None:
 
 
 def test_without_a_store_its_operations_say_so() -> None:
-    asked = {
+    requested = {
         2: lambda run: run.target.checkpoints(),
         3: lambda run: run.target.create_snapshot("x"),
         4: lambda run: run.target.rollback(1, {}, dry_run=False),
         5: lambda run: run.target.prune(dry_run=True),
         6: lambda run: run.target.reshard(2, dry_run=False),
     }
-    run = Operated(Job("fm"), asked)
+    run = Operated(Job("fm"), requested)
     run.to_the_end()
     assert {type(error) for error in run.errors.values()} == {NoStoreError}
     assert len(run.errors) == 5
 
 
-def test_a_run_that_has_ended_refuses_in_time() -> None:
+def test_a_run_that_has_ended_rejects_in_time() -> None:
     run = Operated(Job("fm", records=600))
     run.to_the_end()
     with pytest.raises(JobBusyError):

@@ -84,7 +84,7 @@ def test_operators_are_answered_and_epochs_sealed_meanwhile(tmp_path: Path) -> N
     source = QuietSource()
     job = Job("fm", shards=2, source=source, store=tmp_path / "store")
     whole = Operated(replace(job, source=_STREAM, store=None)).to_the_end()
-    told: list[RunProgress] = []
+    reported: list[RunProgress] = []
 
     def operate() -> None:
         target = run.target
@@ -95,13 +95,15 @@ def test_operators_are_answered_and_epochs_sealed_meanwhile(tmp_path: Path) -> N
         assert target.status().state == "paused"
         assert target.tables()[0].rows > 0
         target.resume("training")
-        epoch, reports = target.status().epoch, len(told)
+        epoch, reports = target.status().epoch, len(reported)
         until(lambda: target.status().epoch > epoch, "epochs are sealed")
-        until(lambda: len(told) > reports, "progress is told")
+        until(lambda: len(reported) > reports, "progress is told")
         assert examples(run) == 1_280
         source.released.set()
 
-    with LocalRun(plan_of(job), clock=SystemClock(), serve=True, on_progress=told.append) as run:
+    with LocalRun(
+        plan_of(job), clock=SystemClock(), serve=True, on_progress=reported.append
+    ) as run:
         operator = Operator(source, operate)
         run.run()
         operator.join()

@@ -14,7 +14,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, StoreInUseError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
 
@@ -40,10 +40,10 @@ JOBS = {
 
 
 def run_for(
-    job: Job, batches: int | None = None, go_on_from: ResumeSpec | None = None
+    job: Job, batches: int | None = None, resume_from: ResumeSpec | None = None
 ) -> tuple[dict[str, Any], list[str]]:
     """What a run of so many batches (None: to the end) comes to, and what it said."""
-    run = Operated(job, stop_at=batches, go_on_from=go_on_from)
+    run = Operated(job, stop_at=batches, resume_from=resume_from)
     return run.to_the_end(), run.said
 
 
@@ -53,15 +53,15 @@ def test_a_run_resumed_many_times_is_one_that_never_stopped(name: str, tmp_path:
     job = replace(JOBS[name], store=tmp_path / "store")
     rng = np.random.default_rng(7)
     for attempt in range(2):
-        _, said = run_for(job, int(rng.integers(3, 10)))
-        assert any("resumed at epoch" in line for line in said) == (attempt > 0)
-    found, said = run_for(job)
+        _, encoded = run_for(job, int(rng.integers(3, 10)))
+        assert any("resumed at epoch" in line for line in encoded) == (attempt > 0)
+    found, encoded = run_for(job)
     assert found == whole
     # And once more, with nothing left to learn.
-    again, said = run_for(job)
+    again, encoded = run_for(job)
     assert again == whole
-    assert any("resumed at epoch" in line for line in said)
-    assert "6,000 examples" in said[0] or whole["examples"] != 6_000
+    assert any("resumed at epoch" in line for line in encoded)
+    assert "6,000 examples" in encoded[0] or whole["examples"] != 6_000
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 1), (3, 2)])
@@ -69,10 +69,10 @@ def test_a_run_resumes_on_another_number_of_shards(before: int, after: int, tmp_
     job = Job("counting", shards=before, store=tmp_path / "store", ttl_s=None)
     whole, _ = run_for(replace(job, store=None, shards=after))
     run_for(job, 7)
-    found, said = run_for(replace(job, shards=after))
+    found, encoded = run_for(replace(job, shards=after))
     assert found["digest"] == whole["digest"]
     assert found["metrics"] == whole["metrics"]
-    assert any("resumed at epoch" in line for line in said)
+    assert any("resumed at epoch" in line for line in encoded)
     # It is restored on as many shards from now on.
     again, _ = run_for(replace(job, shards=after))
     assert again["digest"] == whole["digest"]
@@ -84,23 +84,23 @@ def test_an_earlier_checkpoint_may_be_gone_on_from(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     whole, _ = run_for(replace(job, store=None))
     run_for(job, 12)
-    points = Catalog(open_location(str(job.store))).checkpoints()
+    points = CheckpointCatalog(open_location(str(job.store))).checkpoints()
     assert len(points) > 5
     early = points[3]
-    found, said = run_for(job, go_on_from=ResumeSpec(early.at.epoch))
-    assert f"resumed at epoch {early.at.epoch}," in said[-1]
+    found, encoded = run_for(job, resume_from=ResumeSpec(early.at.epoch))
+    assert f"resumed at epoch {early.at.epoch}," in encoded[-1]
     assert found == whole
     with pytest.raises(NoCheckpointError, match="epoch 999"):
-        run_for(job, go_on_from=ResumeSpec(999))
+        run_for(job, resume_from=ResumeSpec(999))
 
 
 def test_a_store_may_be_anywhere() -> None:
     job = Job("fm", shards=2, store="memory://trilith-test-resume")
     whole, _ = run_for(replace(job, store=None))
     run_for(job, 5)
-    found, said = run_for(job)
+    found, encoded = run_for(job)
     assert found == whole
-    assert "resumed at epoch" in said[-1]
+    assert "resumed at epoch" in encoded[-1]
 
 
 def test_a_store_has_one_writer(tmp_path: Path) -> None:
@@ -117,12 +117,12 @@ def test_a_job_that_changed_is_told_how(tmp_path: Path) -> None:
     job = Job("logistic", store=tmp_path / "store")
     run_for(job, 3)
     other = replace(job, kind="fm")
-    with pytest.raises(IncompatibleModelError) as refused:
+    with pytest.raises(IncompatibleModelError) as rejected:
         run_for(other)
-    assert refused.value.differences
-    assert any("table embedding: width is 5" in line for line in refused.value.differences)
-    names = tuple(sorted({line.split(":")[0].split()[-1] for line in refused.value.differences}))
-    found, _ = run_for(other, 3, go_on_from=ResumeSpec(reset=names))
+    assert rejected.value.differences
+    assert any("table embedding: width is 5" in line for line in rejected.value.differences)
+    names = tuple(sorted({line.split(":")[0].split()[-1] for line in rejected.value.differences}))
+    found, _ = run_for(other, 3, resume_from=ResumeSpec(reset=names))
     assert found["examples"] == 6 * 256
     assert run_for(other)[0]["examples"] == 6_000
 
@@ -135,8 +135,8 @@ def test_a_damaged_checkpoint_is_passed_over(tmp_path: Path) -> None:
     damaged = bytearray(newest.read_bytes())
     damaged[len(damaged) // 2] ^= 1
     newest.write_bytes(damaged)
-    found, said = run_for(job)
-    assert any(newest.name in line for line in said)
+    found, encoded = run_for(job)
+    assert any(newest.name in line for line in encoded)
     assert found == whole
 
 

@@ -15,7 +15,7 @@ from tests.cluster.fleet.local.operated import (
     caught_up,
     rows_of,
     some_checkpoint,
-    standing_still,
+    state_still,
 )
 from tests.conditions import until
 from tests.e2e.plans import TABLE, Job
@@ -52,7 +52,7 @@ def before_it_got_bad(run: LocalRun) -> int:
 
 
 def roll_back(run: LocalRun) -> RollbackReport:
-    with standing_still(run):
+    with state_still(run):
         return run.target.rollback(before_it_got_bad(run), dict(BAD), dry_run=False)
 
 
@@ -80,9 +80,9 @@ def test_a_rollback_goes_past_what_was_done_since(between: str, tmp_path: Path) 
     clean = Operated(replace(job, store=None, standbys=0), skips=dict(BAD)).to_the_end()
 
     def do(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             if between == "compaction":
-                run.coordinator.job.store.checkpoints("a test").upkeep.compact_now()
+                run.coordinator.job.store.checkpoints("a test").maintenance.compact_now()
             elif between == "resharding":
                 run.target.reshard(3, dry_run=False)
             elif between == "failover":
@@ -136,7 +136,7 @@ def test_a_rollback_can_be_taken_back(tmp_path: Path) -> None:
     reports: list[RollbackReport] = []
 
     def back(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             reports.append(run.target.rollback(some_checkpoint(run, 1).epoch, {}, dry_run=False))
 
     def forward(run: LocalRun) -> None:
@@ -152,7 +152,7 @@ def test_a_dry_run_says_what_a_rollback_would_do(tmp_path: Path) -> None:
     job = Job("fm", store=tmp_path / "store")
 
     def dry_run(run: LocalRun) -> RollbackReport:
-        with standing_still(run):
+        with state_still(run):
             return run.target.rollback(some_checkpoint(run, 1).epoch, dict(BAD), dry_run=True)
 
     dry = Operated(job, {9: dry_run})
@@ -181,7 +181,7 @@ def test_what_a_checkpoint_has_learned_is_not_left_out(dry_run: bool, tmp_path: 
     chosen: list[tuple[int, Checkpoint]] = []
 
     def ask(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             good, bad = before_it_got_bad(run), after_it_got_bad(run)
             chosen.append((good, bad))
             run.target.rollback(bad.epoch, dict(BAD), dry_run=dry_run)
@@ -203,7 +203,7 @@ def test_a_partition_that_is_not_there_cannot_be_left_out(dry_run: bool, tmp_pat
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             run.target.rollback(
                 some_checkpoint(run, 1).epoch, {"synthetic-7": ((700, 800),)}, dry_run=dry_run
             )
@@ -219,7 +219,7 @@ def test_what_was_learned_in_an_earlier_pass_is_not_left_out(tmp_path: Path) -> 
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             newest = run.target.checkpoints()[-1]
             assert "synthetic-0#1" in newest.positions
             run.target.rollback(newest.epoch, {"synthetic-0": ((700, 800),)}, dry_run=False)
@@ -270,7 +270,7 @@ def test_what_was_left_out_may_be_named_again_later(tmp_path: Path) -> None:
     clean = Operated(replace(job, store=None), skips=both).to_the_end()
 
     def again(run: LocalRun) -> RollbackReport:
-        with standing_still(run):
+        with state_still(run):
             newest = run.target.checkpoints()[-1]
             assert newest.positions["synthetic-0"] > BAD["synthetic-0"][0][1]
             return run.target.rollback(newest.epoch, both, dry_run=False)

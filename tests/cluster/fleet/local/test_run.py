@@ -215,22 +215,24 @@ def test_closing_a_run_that_never_ran() -> None:
 
 
 def test_progress_is_told_while_it_goes_on() -> None:
-    told: list[RunProgress] = []
+    reported: list[RunProgress] = []
     clock = ManualClock()
 
     def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:
-        before = len(told)
+        before = len(reported)
         clock.advance_s(0.5)
         # The command waits in another thread, and tells at its next look.
-        until(lambda: len(told) > before, "progress is told")
+        until(lambda: len(reported) > before, "progress is told")
 
     plan = plan_of(Job(ttl_s=5))
-    with LocalRun(plan, clock=clock, serve=False, on_progress=told.append, on_batch=observe) as run:
+    with LocalRun(
+        plan, clock=clock, serve=False, on_progress=reported.append, on_batch=observe
+    ) as run:
         last = run.run()
-    assert len(told) > 5
-    assert told[-1] == last
-    assert [one.finished for one in told] == [False] * (len(told) - 1) + [True]
-    assert all(a.examples <= b.examples for a, b in itertools.pairwise(told))
+    assert len(reported) > 5
+    assert reported[-1] == last
+    assert [one.finished for one in reported] == [False] * (len(reported) - 1) + [True]
+    assert all(a.examples <= b.examples for a, b in itertools.pairwise(reported))
     assert last.examples == 6_000
     assert last.rows == last.rows_admitted - last.rows_expired
     assert last.rows_expired > 0
@@ -257,14 +259,14 @@ def test_observers_see_every_position_once() -> None:
 
 
 def test_progress_says_that_learning_stands_still_until_it_goes_on() -> None:
-    clock, told = ManualClock(), list[str]()
+    clock, reported = ManualClock(), list[str]()
 
     def hang(*_: object) -> None:
-        if not told:
+        if not reported:
             clock.advance_s(30.0)
             until(lambda: run.progress().stall, "it is told")
-            told.append(run.progress().stall)
+            reported.append(run.progress().stall)
 
     with LocalRun(plan_of(Job()), clock=clock, serve=False, on_batch=hang) as run:
         assert run.run().stall == ""
-    assert told == ["Training has stalled for 30 s, although the stream has more records"]
+    assert reported == ["Training has stalled for 30 s, although the stream has more records"]

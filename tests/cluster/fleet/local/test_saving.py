@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.cluster.fleet.local.operated import Operated, at_rest, standing_still
+from tests.cluster.fleet.local.operated import Operated, at_rest, state_still
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator import checkpoints
-from trilith.cluster.coordinator.schedule import Interval
+from trilith.cluster.coordinator.schedule import IntervalTimer
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.errors import UnsavedError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.ps.store.catalog import Catalog
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
@@ -85,10 +85,10 @@ def test_a_store_that_fails_is_told_of_once_and_tried_again(
         attempts.append(written)
         raise StoreUnavailableError("the disk is full; make room")
 
-    said: list[str] = []
+    encoded: list[str] = []
     job = Job("fm", records=None, store=tmp_path / "store", commit_every_s=0.01)
     stop = threading.Event()
-    with LocalRun(plan_of(job), clock=SystemClock(), serve=False, say=said.append) as run:
+    with LocalRun(plan_of(job), clock=SystemClock(), serve=False, notify=encoded.append) as run:
         monkeypatch.setattr(StoreWriter, "commit", fail)
 
         def wait() -> None:
@@ -101,8 +101,8 @@ def test_a_store_that_fails_is_told_of_once_and_tried_again(
             run.run(stop)
         thread.join()
         assert store_status(run).state == "failing"
-    told = [line for line in said if "the disk is full" in line]
-    assert told == [
+    reported = [line for line in encoded if "the disk is full" in line]
+    assert reported == [
         "the disk is full; make room; training continues, and saving will be retried",
     ]
 
@@ -130,7 +130,7 @@ def test_epochs_in_which_nothing_happens_are_no_checkpoints(tmp_path: Path) -> N
     counts: list[int] = []
 
     def be_quiet(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             at_rest(run)
             for forced in (False, False, True):
                 for _ in range(5):
@@ -154,15 +154,15 @@ def test_checkpoints_are_as_far_apart_as_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Epochs every few milliseconds, a checkpoint every 300."""
-    is_due, due_s = Interval.is_due, list[float]()
+    is_due, due_s = IntervalTimer.is_due, list[float]()
 
-    def noted(self: Interval, now_s: float) -> bool:
+    def recorded(self: IntervalTimer, now_s: float) -> bool:
         found = is_due(self, now_s)
         if found:
             due_s.append(now_s)
         return found
 
-    monkeypatch.setattr(Interval, "is_due", noted)
+    monkeypatch.setattr(IntervalTimer, "is_due", recorded)
     job = Job("fm", records=None, store=tmp_path / "store", sync_interval_s=0.0, commit_every_s=0.3)
     stop = threading.Event()
     with LocalRun(plan_of(job), clock=SystemClock(), serve=True) as run:
@@ -178,7 +178,7 @@ def test_checkpoints_are_as_far_apart_as_asked_for(
         run.run(stop)
         thread.join()
         digest = run.digest()
-    points = Catalog(open_location(str(job.store))).checkpoints()
+    points = CheckpointCatalog(open_location(str(job.store))).checkpoints()
     assert len(points) <= len(due_s) + 1  # with the one at the end
     assert min(b - a for a, b in itertools.pairwise(due_s)) >= 0.1
     with LocalRun(plan_of(job), clock=ManualClock(1), serve=False) as again:
@@ -193,7 +193,7 @@ def test_a_checkpoint_is_of_one_moment_between_two_batches(workers: int, tmp_pat
         "fm", shards=4, records=None, batch_size=16, workers=workers,
         store=tmp_path / "store", commit_every_s=0.01, sync_interval_s=0.01,
     )  # fmt: skip
-    stop, catalog = threading.Event(), Catalog(open_location(str(job.store)))
+    stop, catalog = threading.Event(), CheckpointCatalog(open_location(str(job.store)))
     with LocalRun(plan_of(job), clock=SystemClock(), serve=True) as run:
         run.start_servers()
 
@@ -229,7 +229,7 @@ def test_the_last_checkpoint_has_all_that_was_counted(
 
     with LocalRun(plan_of(job), clock=SystemClock(), serve=False, on_batch=observe) as run:
         run.run()
-    newest = Catalog(open_location(str(job.store))).newest_whole()
+    newest = CheckpointCatalog(open_location(str(job.store))).newest_intact()
     assert newest is not None
     state = state_in(newest)
     assert state is not None

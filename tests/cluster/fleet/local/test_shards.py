@@ -14,7 +14,7 @@ from tests.cluster.fleet.local.operated import (
     caught_up,
     positions,
     some_checkpoint,
-    standing_still,
+    state_still,
 )
 from tests.e2e.plans import Job
 from trilith.base.errors import NoStoreError, StoreUnavailableError
@@ -87,7 +87,7 @@ def test_a_failover_from_the_store_follows_epochs_in_which_nothing_happened(tmp_
     bases: list[int] = []
 
     def fail_over(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             at_rest(run)
             run.coordinator.checkpoints.commit()
             for _ in range(3):
@@ -124,7 +124,7 @@ def test_a_shard_that_lacks_what_others_have_learns_it_though_training_is_paused
     whole = Operated(replace(job, store=None, shards=3 if what == "reshard" else 2)).to_the_end()
 
     def operate(run: LocalRun) -> None:
-        with standing_still(run):
+        with state_still(run):
             at_rest(run)
             before, first = positions(run), some_checkpoint(run, 0)
             with monkeypatch.context() as patch:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
-from tests.cluster.fleet.running import PATIENCE_S
+from tests.cluster.fleet.running import TIMEOUT_S
 from tests.conditions import until
 from tests.e2e.guarded import GuardedJob, line_of
 from tests.e2e.processes import start
@@ -28,7 +28,7 @@ from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
@@ -50,8 +50,8 @@ BLOWS = {50: kill, 100: hang}
 
 @contextmanager
 def time_limit(stop: threading.Event) -> Iterator[None]:
-    """Have whoever waits for stop end after PATIENCE_S."""
-    timer = threading.Timer(PATIENCE_S, stop.set)
+    """Have whoever waits for stop end after TIMEOUT_S."""
+    timer = threading.Timer(TIMEOUT_S, stop.set)
     timer.start()
     yield
     timer.cancel()
@@ -63,11 +63,11 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[DataAccess]:
     found: list[DataAccess] = []
     draw = DataAccess.draw
 
-    def noted(clock: Clock, *, encrypt: bool) -> DataAccess:
+    def recorded(clock: Clock, *, encrypt: bool) -> DataAccess:
         found.append(draw(clock, encrypt=encrypt))
         return found[-1]
 
-    monkeypatch.setattr(DataAccess, "draw", noted)
+    monkeypatch.setattr(DataAccess, "draw", recorded)
     return found
 
 
@@ -95,11 +95,11 @@ def test_every_impression_is_learned_once(
         admin=guarded.section("admin", "127.0.0.1:0"),
         cluster={"encrypt": True, "workers": 2},
     )
-    job = JobText.read(file, spread=Spread(), serve=True)
+    job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []
     has_begun, rng = threading.Event(), random.Random(1)  # noqa: S311
     with running(
-        job, cluster.address, wanted=ResumeSpec(), say=said.append, step=said.append
+        job, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
         run.follow(has_begun, lambda _: has_begun.set(), hold=True)
         assert f"accepting events on {events}" in said
@@ -114,10 +114,10 @@ def test_every_impression_is_learned_once(
 
             def visit(pause_s: float) -> None:
                 items = rng.sample(range(1, 7), 4)
-                answer = predict.predict({"user_id": 7}, [{"item_id": item} for item in items])
-                action = {"request_id": answer.request_id, "item": 1, "action": "click"}
+                respond = predict.predict({"user_id": 7}, [{"item_id": item} for item in items])
+                action = {"request_id": respond.request_id, "item": 1, "action": "click"}
                 client.append("actions", {**action, "event_ts_us": time.time_ns() // 1_000})
-                shown.append(answer.request_id)
+                shown.append(respond.request_id)
                 time.sleep(pause_s)
 
             for request in range(REQUESTS):

@@ -18,18 +18,18 @@ from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.ray import cluster_run, launch
 from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.old_replicas import FoundReplica
-from trilith.cluster.fleet.ray.report import JobGlance
+from trilith.cluster.fleet.ray.report import JobPoll
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-RUNNING = JobGlance("first", None, ())
-FAILED_TO_START = JobGlance("next", "starting", (), failure=RuntimeError("a defect"))
-ANSWERING, NOT_READY = ({"is_answering": one, "is_behind": False} for one in (True, False))
+RUNNING = JobPoll("first", None, ())
+FAILED_TO_START = JobPoll("next", "starting", (), failure=RuntimeError("a defect"))
+SERVING, NOT_READY = ({"is_answering": one, "is_behind": False} for one in (True, False))
 
 
 class Cluster:
@@ -43,7 +43,7 @@ class Cluster:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.clock = ManualClock()
         self.glances = [RUNNING]
-        self.standings: list[dict[str, bool] | None] = [ANSWERING]
+        self.states: list[dict[str, bool] | None] = [SERVING]
         self.has_coordinator = self.has_head = True
         self.is_attached = self.is_ended = False
         self.said: list[str] = []
@@ -57,9 +57,9 @@ class Cluster:
 
     def running(self) -> Any:
         job: Any = SimpleNamespace(name="job")
-        return launch.running(job, "head", wanted=ResumeSpec(), say=print, step=print)
+        return launch.running(job, "head", wanted=ResumeSpec(), notify=print, step=print)
 
-    def call(self, where: str, *_: object, **__: object) -> JobGlance:
+    def call(self, where: str, *_: object, **__: object) -> JobPoll:
         if not self.glances:
             raise ShardUnavailableError(where, "no answer")
         return self.glances.pop(0)
@@ -70,8 +70,8 @@ class Cluster:
 
     def find_replicas(self, _: str) -> list[FoundReplica]:
         self._ask_head()
-        handle = SimpleNamespace(standing=None)
-        return [FoundReplica("replica", 0, 0, handle, one) for one in self.standings]
+        handle = SimpleNamespace(state=None)
+        return [FoundReplica("replica", 0, 0, handle, one) for one in self.states]
 
     def end_run(self, *_: object) -> None:
         self.is_ended = True
@@ -88,8 +88,10 @@ class Cluster:
 
     def _run(self) -> ClusterRun:
         job: Any = SimpleNamespace(name="job")
-        say, attached = self.said.append, self.is_attached
-        return ClusterRun(job, self, 0, attached=attached, say=say, step=say, clock=self.clock)
+        notify, attached = self.said.append, self.is_attached
+        return ClusterRun(
+            job, self, 0, attached=attached, notify=notify, step=notify, clock=self.clock
+        )
 
 
 @pytest.fixture
@@ -108,9 +110,9 @@ def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head)
 
 
 @pytest.mark.parametrize("has_head", [True, False])
-@pytest.mark.parametrize("standing", [ANSWERING, None])
-def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, standing, has_head):
-    ray.standings, ray.has_head = [NOT_READY, standing], has_head
+@pytest.mark.parametrize("state", [SERVING, None])
+def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, state, has_head):
+    ray.states, ray.has_head = [NOT_READY, state], has_head
     with pytest.raises(RunError, match="has not responded for 180 s"), ray.running() as run:
         run.follow(ray, print)
     assert not ray.is_ended
@@ -118,7 +120,7 @@ def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, standi
 
 
 def test_a_job_without_replicas_is_ended_with_the_command_that_started_it(ray) -> None:
-    ray.standings = []
+    ray.states = []
     with pytest.raises(RunError, match="has not responded"), ray.running() as run:
         run.follow(ray, print)
     assert ray.is_ended
@@ -141,7 +143,7 @@ def test_replicas_outlive_a_successor_that_fails_to_start(ray, before, is_attach
 
 
 def test_a_job_that_never_began_leaves_nothing(ray) -> None:
-    ray.glances, ray.standings = [FAILED_TO_START], [NOT_READY, None]
+    ray.glances, ray.states = [FAILED_TO_START], [NOT_READY, None]
     with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
         run.follow(ray, print, hold=True)
     assert ray.is_ended
@@ -168,11 +170,13 @@ def test_a_lost_terminal_is_no_order_to_stop(
     def running(*_: object, **__: object) -> Iterator[object]:
         with ray.running() as run:
             signals = SimpleNamespace(stop=ray, signal=number, cause=number.name)
-            yield run, SimpleNamespace(say=print, progress=print), signals
+            yield run, SimpleNamespace(notify=print, progress=print), signals
 
     monkeypatch.setattr(on_cluster, "_running", running)
-    job = JobText.read(write_job(tmp_path, store={"url": "kept"}), spread=Spread(), serve=True)
+    job = JobText.read(
+        write_job(tmp_path, store={"url": "kept"}), spread=ProcessCounts(), serve=True
+    )
     shown = dict.fromkeys(("replace", "plain", "quiet", "show_logs"), False)
     with suppress(UnsavedError):
-        on_cluster.serve_there(job, "head", ResumeSpec(), **shown)
+        on_cluster.serve_on_cluster(job, "head", ResumeSpec(), **shown)
     assert ray.is_ended == is_ended

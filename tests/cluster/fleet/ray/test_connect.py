@@ -10,14 +10,14 @@ import grpc
 import psutil
 import pytest
 
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.cluster.errors import ClusterUnreachableError
 from trilith.cluster.fleet.ray.connect import connected
 
 pytestmark = pytest.mark.system
 
 
-def refusal(address: str, deadline_s: float = 10.0) -> str:
+def rejection(address: str, deadline_s: float = 10.0) -> str:
     """What is said, within the deadline and with nothing of Ray's left behind."""
     import ray  # noqa: F401  # which may take longer than the rest
 
@@ -39,12 +39,12 @@ def ray_children() -> set[int]:
 
 @pytest.mark.parametrize("scheme", ["", "ray://"])
 def test_an_address_where_nobody_listens(scheme: str) -> None:
-    assert "Connection refused" in refusal(scheme + refusing())
+    assert "Connection refused" in rejection(scheme + rejecting())
 
 
 def test_an_address_where_nobody_speaks() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        said = refusal(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
+        said = rejection(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
     assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in said
 
 
@@ -54,25 +54,25 @@ def test_an_address_where_something_else_listens(scheme: str, said: str) -> None
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        assert said in refusal(f"{scheme}127.0.0.1:{port}")
+        assert said in rejection(f"{scheme}127.0.0.1:{port}")
     finally:
         server.stop(None)
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host:", ":6379", "host:port"])
 def test_what_is_no_address(address: str) -> None:
-    assert "use auto, HOST:PORT or ray://HOST:PORT" in refusal(address)
+    assert "use auto, HOST:PORT or ray://HOST:PORT" in rejection(address)
 
 
 def test_a_machine_of_no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: object) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
-    assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in refusal("auto")
+    assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in rejection("auto")
 
 
 def test_auto_is_where_the_environment_says(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_ADDRESS", refusing())
-    assert refusing() in refusal("auto")
+    monkeypatch.setenv("RAY_ADDRESS", rejecting())
+    assert rejecting() in rejection("auto")
 
 
 def test_where_ray_goes_in_place_of_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,6 +81,6 @@ def test_where_ray_goes_in_place_of_loopback(monkeypatch: pytest.MonkeyPatch) ->
     with socket.create_server(("127.0.0.1", 0)) as elsewhere, socket.socket() as unheard:
         port = elsewhere.getsockname()[1]
         unheard.bind(("127.0.0.2", port))  # ours too, and refuses
-        said = refusal(f"127.0.0.1:{port}")
+        said = rejection(f"127.0.0.1:{port}")
     assert "Ray connects to 127.0.0.2 instead of 127.0.0.1" in said
     assert "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0" in said

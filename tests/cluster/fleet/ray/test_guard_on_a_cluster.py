@@ -16,7 +16,7 @@ from tests.ports import free_port
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import GuardStatus
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 BEGIN_S, WINDOW_S, CLICKS = 1_700_000_000 // 60 * 60, 60, 300
 
 
@@ -65,13 +65,13 @@ def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) 
         admin={"listen": admin},
         guard={"window": f"{WINDOW_S}s", "warm_up": f"{14 * WINDOW_S}s"},
     )
-    spread = Spread(shards=1, workers=1, replicas=1)
+    spread = ProcessCounts(shards=1, workers=1, replicas=1)
     with (
         running(
             JobText.read(job, spread=spread),
             cluster.address,
             wanted=ResumeSpec(),
-            say=print,
+            notify=print,
             step=print,
         ) as run,
         AdminClient(admin) as target,

@@ -7,13 +7,13 @@ import threading
 
 import pytest
 
-from tests.ports import refusing
+from tests.ports import rejecting
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.head import head_watched
 
 pytestmark = pytest.mark.system
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 def listening(port: int = 0) -> socket.socket:
@@ -28,10 +28,10 @@ def test_a_head_that_is_gone_is_told_of_and_ends_the_command() -> None:
     listener = listening()
     address = f"127.0.0.1:{listener.getsockname()[1]}"
     with head_watched(
-        address, said.append, SystemClock(), end=ended.set, look_s=0.01, say_s=0.0, lost_s=0.3
+        address, said.append, SystemClock(), end=ended.set, poll_s=0.01, notify_s=0.0, lost_s=0.3
     ):
         listener.close()
-        assert ended.wait(PATIENCE_S)
+        assert ended.wait(TIMEOUT_S)
     assert "does not respond" in said[0]
     assert "run the same command again" in said[-1]
 
@@ -42,8 +42,8 @@ def test_the_command_waits_for_the_head_almost_as_long_as_ray(
     monkeypatch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "1")
     said: list[str] = []
     ended = threading.Event()
-    with head_watched(refusing(), said.append, SystemClock(), end=ended.set, look_s=0.01):
-        assert ended.wait(PATIENCE_S)
+    with head_watched(rejecting(), said.append, SystemClock(), end=ended.set, poll_s=0.01):
+        assert ended.wait(TIMEOUT_S)
     assert "has not responded for 0.75 s" in said[-1]
 
 
@@ -65,10 +65,10 @@ def test_a_head_that_answers_is_not_spoken_of() -> None:
             said.append,
             SystemClock(),
             end=accepted.set,
-            look_s=0.01,
-            say_s=0.0,
+            poll_s=0.01,
+            notify_s=0.0,
             lost_s=0.3,
         ):
-            assert accepted.wait(PATIENCE_S)
-        thread.join(PATIENCE_S)
+            assert accepted.wait(TIMEOUT_S)
+        thread.join(TIMEOUT_S)
     assert not said

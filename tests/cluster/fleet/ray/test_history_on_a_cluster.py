@@ -13,8 +13,9 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job import load_job, resolve
-from trilith.job.resolve_runtime import Spread
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import stage_at
 
@@ -41,16 +42,18 @@ def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_pat
         here.run()
     stages = {"history": LOG, "until": MIDDLE}
     text, said = (
-        JobText.read(job(again, stages=stages, **COUNTING), spread=Spread(shards=2, workers=2)),
+        JobText.read(
+            job(again, stages=stages, **COUNTING), spread=ProcessCounts(shards=2, workers=2)
+        ),
         list[str](),
     )
     with running(
-        text, cluster.address, wanted=ResumeSpec(), say=said.append, step=said.append
+        text, cluster.address, wanted=ResumeSpec(), notify=said.append, step=said.append
     ) as run:
-        glance = run.follow(threading.Event(), lambda _: None)
+        poll = run.follow(threading.Event(), lambda _: None)
         outcome = run.finish()
-    assert glance is not None
-    assert glance.failure is None
+    assert poll is not None
+    assert poll.failure is None
     assert "the history is finished; continuing with the live stream" in said
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)

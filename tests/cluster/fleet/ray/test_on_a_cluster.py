@@ -39,11 +39,12 @@ from trilith.cluster.fleet.ray.connect import connected
 from trilith.cluster.fleet.ray.launch import running, stopping
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.errors import UnusableDataError
-from trilith.job import load_job, resolve
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.operator_sections import NeedsSection
-from trilith.job.resolve_runtime import Spread
-from trilith.ps.store.catalog import Catalog
+from trilith.job.operator_sections import ResourcesSection
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
@@ -66,7 +67,7 @@ IN_BATCHES = {"batch_size": 256, "grain": "batch"}
 PACKAGES = [
     path.name for path in PACKAGE_ROOT.iterdir() if path.is_symlink() and path.name != "proto"
 ]
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 
 
 @pytest.fixture(autouse=True)
@@ -86,17 +87,19 @@ def on(
     cluster: Cluster, job: JobText, said: list[str] | None = None
 ) -> AbstractContextManager[ClusterRun]:
     heard = [] if said is None else said
-    return running(job, cluster.address, wanted=ResumeSpec(), say=heard.append, step=heard.append)
+    return running(
+        job, cluster.address, wanted=ResumeSpec(), notify=heard.append, step=heard.append
+    )
 
 
 class Faulty:
     """An actor that does nothing right."""
 
-    def refuse(self) -> None:
+    def reject(self) -> None:
         raise UnknownTableError("b", ["a"])
 
     def hang(self) -> None:
-        threading.Event().wait(PATIENCE_S)
+        threading.Event().wait(TIMEOUT_S)
 
     def die(self) -> None:
         os._exit(1)
@@ -115,15 +118,15 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
 
         actor = ray.remote(max_concurrency=2)(Faulty).remote()
         with pytest.raises(UnknownTableError) as caught:
-            call("shard-0.0", actor, "refuse", PATIENCE_S)
+            call("shard-0.0", actor, "refuse", TIMEOUT_S)
         assert type(caught.value) is UnknownTableError
         assert (caught.value.table, caught.value.known) == ("b", ["a"])
         with pytest.raises(ShardUnavailableError, match=r"no response to hang in 0\.1 s"):
             call("shard-0.0", actor, "hang", 0.1)
         with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 is not responding"):
-            call("shard-0.0", actor, "die", PATIENCE_S)
+            call("shard-0.0", actor, "die", TIMEOUT_S)
         with pytest.raises(ShardUnavailableError, match="has not been started yet"):
-            call("shard-0.0", None, "refuse", PATIENCE_S)
+            call("shard-0.0", None, "refuse", TIMEOUT_S)
 
 
 def test_an_actor_that_is_asked_for_again_and_again_takes_no_memory(cluster: Cluster) -> None:
@@ -134,20 +137,20 @@ def test_an_actor_that_is_asked_for_again_and_again_takes_no_memory(cluster: Clu
         from trilith.cluster.fleet.ray.actors import end, make_events
         from trilith.cluster.fleet.ray.names import events_name
 
-        needs, asked = NeedsSection(num_cpus=0), 100
+        needs, requested = ResourcesSection(num_cpus=0), 100
         here = ray.get_runtime_context().get_node_id()
         found = {make_events("idle", Faulty, (), needs, here)._actor_id for _ in range(3)}
         gc.collect()
         before = sys.getallocatedblocks()
-        for _ in range(asked):
+        for _ in range(requested):
             make_events("idle", Faulty, (), needs, here)
         gc.collect()
-        assert sys.getallocatedblocks() - before < 20 * asked
+        assert sys.getallocatedblocks() - before < 20 * requested
         assert len(found) == 1
         end(events_name("idle"))
 
 
-def small(folder: Path, spread: Spread, **changes: Any) -> JobText:
+def small(folder: Path, spread: ProcessCounts, **changes: Any) -> JobText:
     settings: dict[str, Any] = {
         "store": {"url": "kept"},
         "source": {"format": "synthetic", "records": 10_000, "partitions": 2},
@@ -171,7 +174,7 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
     def on_store(store: str, features: list[dict[str, Any]], records: int) -> JobText:
         return small(
             tmp_path,
-            Spread(shards=1, workers=1),
+            ProcessCounts(shards=1, workers=1),
             source={"format": "synthetic", "records": records, "partitions": 2},
             model={"kind": "fm", "dim": 4},
             features=features,
@@ -191,10 +194,10 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
     digest, metrics, expected = run_here(on_store("here", [age, item, user], 6_000))
     said: list[str] = []
     with on(cluster, on_store("there", [age, item, user], 6_000), said) as run:
-        glance = run.follow(threading.Event(), lambda _: None)
+        poll = run.follow(threading.Event(), lambda _: None)
         outcome = run.finish(digest=True)
-    assert glance is not None
-    assert glance.failure is None
+    assert poll is not None
+    assert poll.failure is None
     assert any("features added: age" in line for line in said)
     assert outcome.digest == digest
     assert outcome.metrics == metrics
@@ -209,19 +212,21 @@ def test_a_shard_that_dies_as_the_job_ends_is_trained_to_the_end_again(
 ) -> None:
     """The job has no checkpoint yet, so the shard comes back empty."""
     job = small(
-        tmp_path, Spread(shards=1, workers=1), store={"url": "kept", "checkpoint_every": "1h"}
+        tmp_path,
+        ProcessCounts(shards=1, workers=1),
+        store={"url": "kept", "checkpoint_every": "1h"},
     )
     with on(cluster, job) as run:
         import ray
 
-        from trilith.cluster.fleet.ray.names import member_name, seat_name
+        from trilith.cluster.fleet.ray.names import instance_name, member_name
 
         run.follow(threading.Event(), lambda _: None)
-        shard = ray.get_actor(member_name(run.job.name, seat_name(0, 0)))
+        shard = ray.get_actor(member_name(run.job.name, instance_name(0, 0)))
         os.kill(ray.get(shard.hello.remote()).pid, signal.SIGKILL)
         outcome = run.finish()
     assert (outcome.unsaved, outcome.progress.finished) == (None, True)
-    manifest = Catalog(open_location(str(tmp_path / "kept"))).newest_whole()
+    manifest = CheckpointCatalog(open_location(str(tmp_path / "kept"))).newest_intact()
     assert manifest is not None
     assert sum(manifest.positions.values()) == 10_000
 
@@ -248,11 +253,12 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
     ]
     there = shop.shop_job(tmp_path, **settings, store={"url": "there"})
     with on(
-        cluster, JobText.read(there, spread=Spread(shards=2, workers=1, replicas=1), serve=True)
+        cluster,
+        JobText.read(there, spread=ProcessCounts(shards=2, workers=1, replicas=1), serve=True),
     ) as run:
         until(lambda: run.follow(threading.Event(), lambda _: None).serving, "a replica is there")
         with PredictClient(
-            run.follow(threading.Event(), lambda _: None).serving, timeout_s=PATIENCE_S
+            run.follow(threading.Event(), lambda _: None).serving, timeout_s=TIMEOUT_S
         ) as client:
             until(lambda: client.get_model().ready, "the replica is ready")
             until(
@@ -268,22 +274,22 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
 def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    job = small(tmp_path, Spread(shards=1, workers=2), label={"column": "user_id"})
+    job = small(tmp_path, ProcessCounts(shards=1, workers=2), label={"column": "user_id"})
     with on(cluster, job) as run:
-        glance = run.follow(threading.Event(), lambda _: None)
+        poll = run.follow(threading.Event(), lambda _: None)
         outcome = run.finish()
-    assert glance is not None
-    assert isinstance(glance.failure, UnusableDataError)
-    assert "label.positive_if" in str(glance.failure)
+    assert poll is not None
+    assert isinstance(poll.failure, UnusableDataError)
+    assert "label.positive_if" in str(poll.failure)
     assert outcome.unsaved is None
-    newest = Catalog(open_location(str(tmp_path / "kept"))).survey().newest
+    newest = CheckpointCatalog(open_location(str(tmp_path / "kept"))).survey().newest
     assert newest is None or not any(newest.positions.values())
 
 
 def counts(store: str, job: JobText) -> dict[int, float]:
     """The weights that the newest checkpoint has, by fid."""
     location = open_location(store)
-    manifest = Catalog(location).newest_whole()
+    manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
     found: dict[int, float] = {}
     specs = job.plan(source=False).shard_specs(len(manifest.shards))
@@ -316,7 +322,7 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
 ) -> None:
     job = small(
         tmp_path,
-        Spread(),
+        ProcessCounts(),
         source={"format": "synthetic", "records": 1 << 40, "partitions": 2},
     )
     command = [sys.executable, "-m", "trilith", "train", job.file, "--plain"]
@@ -333,12 +339,12 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
                 break
     finally:
         driver.kill()
-        driver.communicate(timeout=PATIENCE_S)
+        driver.communicate(timeout=TIMEOUT_S)
     until_named({f"ray::small.{member}" for member in ("coordinator", "shard-0.0", "worker-0")})
     # The same job as a command line has it.
     with pytest.raises(InterruptedError), on(cluster, job) as run:
         attach_and_leave(run)
-    other = JobText.read(Path(job.file), spread=Spread(), max_examples=7)
+    other = JobText.read(Path(job.file), spread=ProcessCounts(), max_examples=7)
     with pytest.raises(JobRunningError, match="started with different options"), on(cluster, other):
         pass
     attached = subprocess.Popen(
@@ -353,7 +359,7 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
             if " examples " in line:
                 break
         stopped = CliRunner().invoke(app, ["stop", job.file, "--cluster", cluster.address])
-        out, err = attached.communicate(timeout=PATIENCE_S)
+        out, err = attached.communicate(timeout=TIMEOUT_S)
     finally:
         attached.kill()
     assert stopped.exit_code == 0, stopped.output
@@ -376,7 +382,7 @@ def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_
         "standby_apart": "required",
         "resources": {"worker": {"num_cpus": 3, "custom": {"ssd": 1}}},
     }
-    job = small(tmp_path, Spread(standbys=3, workers=2), cluster=section)
+    job = small(tmp_path, ProcessCounts(standbys=3, workers=2), cluster=section)
     with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
         pass
     said = str(caught.value)
@@ -394,7 +400,7 @@ def test_the_coordinator_gets_its_room_before_the_others_fill_this_machine(
     """Each of three processes needs all CPUs of a machine. They used to get them, and the coordinator waited for ever."""
     whole = {"num_cpus": NUM_CPUS}
     section = {"start_timeout": "1s", "resources": {"worker": whole, "shard": whole}}
-    job = small(tmp_path, Spread(workers=2), cluster=section)
+    job = small(tmp_path, ProcessCounts(workers=2), cluster=section)
     with pytest.raises(ClusterTooSmallError) as caught, on(cluster, job):
         pass
     assert "needed: the coordinator" not in str(caught.value)
@@ -404,7 +410,9 @@ def test_the_coordinator_gets_its_room_before_the_others_fill_this_machine(
 def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
     cluster: Cluster, tmp_path: Path, memory: str | None
 ) -> None:
-    job = small(tmp_path, Spread(), cluster={"resources": {"coordinator": {"memory": memory}}})
+    job = small(
+        tmp_path, ProcessCounts(), cluster={"resources": {"coordinator": {"memory": memory}}}
+    )
     plan = job.plan(source=False).cluster
     with connected(cluster.address):
         import ray
@@ -412,22 +420,28 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
         from trilith.cluster.fleet.ray.actors import make_coordinator
         from trilith.cluster.fleet.ray.ending import end_all
         from trilith.cluster.fleet.ray.internals import free_by_node
-        from trilith.cluster.fleet.ray.placement import Room, coordinator_room, reserve
+        from trilith.cluster.fleet.ray.placement import (
+            PlacementRequest,
+            coordinator_placement,
+            reserve,
+        )
 
         here = ray.get_runtime_context().get_node_id()
 
         def start() -> str:
             try:
-                reserve([coordinator_room("small", plan)], PATIENCE_S, print)
+                reserve([coordinator_placement("small", plan)], TIMEOUT_S, print)
                 actor = make_coordinator("small", Faulty, (), plan.resources.coordinator)
-                return ray.get(actor.node.remote(), timeout=PATIENCE_S)
+                return ray.get(actor.node.remote(), timeout=TIMEOUT_S)
             finally:
                 end_all("small", SystemClock())
 
         assert start() == here
-        whole = NeedsSection(num_cpus=NUM_CPUS)
+        whole = ResourcesSection(num_cpus=NUM_CPUS)
         until(lambda: free_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
-        reserve([Room("small.workers", "", whole, 1, "preferred", here)], PATIENCE_S, print)
+        reserve(
+            [PlacementRequest("small.workers", "", whole, 1, "preferred", here)], TIMEOUT_S, print
+        )
         assert start() != here
 
 
@@ -448,7 +462,7 @@ def test_machines_that_cannot_take_part_are_named(
     )
     # Else Ray has workers look for modules where this process does.
     monkeypatch.chdir(tmp_path)
-    job = small(tmp_path, Spread(), store={"url": "dir://kept"})
+    job = small(tmp_path, ProcessCounts(), store={"url": "dir://kept"})
     other_code = cluster.add_node(
         num_cpus=1, node_name="old", env_vars={"PYTHONPATH": str(altered)}
     )
@@ -468,9 +482,9 @@ def test_machines_that_cannot_take_part_are_named(
     assert "finds nothing at dir://kept" in said["lonely"]
 
 
-def test_what_cannot_run_on_a_cluster_is_refused_before_anything(tmp_path: Path) -> None:
+def test_what_cannot_run_on_a_cluster_is_rejected_before_anything(tmp_path: Path) -> None:
     with pytest.raises(JobFileError, match="add store"):
-        JobText.read(write_job(tmp_path), spread=Spread())
+        JobText.read(write_job(tmp_path), spread=ProcessCounts())
 
 
 def test_numbers_of_processes_need_a_cluster(tmp_path: Path) -> None:

@@ -20,21 +20,21 @@ from trilith.cluster.fleet.ray.names import (
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
-def shipped(folder: Path, *, spread: Spread | None = None, **changes: Any) -> JobText:
+def shipped(folder: Path, *, spread: ProcessCounts | None = None, **changes: Any) -> JobText:
     options = {name: changes.pop(name) for name in ("store", "serve") if name in changes}
     file = write_job(folder, **{"store": {"url": "${WHERE:-kept}"}, **changes})
-    return JobText.read(file, spread=spread or Spread(), **options)
+    return JobText.read(file, spread=spread or ProcessCounts(), **options)
 
 
 def test_the_plan_is_the_same_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WHERE", "there")
-    job = shipped(tmp_path, spread=Spread(shards=3))
+    job = shipped(tmp_path, spread=ProcessCounts(shards=3))
     here = job.plan(source=False)
     monkeypatch.delenv("WHERE")
     monkeypatch.chdir("/")
@@ -63,11 +63,11 @@ def test_a_store_that_is_given_is_found_from_anywhere(
     [(None, None, False, 0), (None, None, True, 1), (3, None, False, 3), (3, 1, True, 1)],
 )
 def test_replicas_are_those_asked_for(
-    tmp_path: Path, section: int | None, asked: int | None, serve: bool, replicas: int
+    tmp_path: Path, section: int | None, requested: int | None, serve: bool, replicas: int
 ) -> None:
     job = shipped(
         tmp_path,
-        spread=Spread(replicas=asked),
+        spread=ProcessCounts(replicas=requested),
         serve=serve,
         cluster={} if section is None else {"replicas": section},
     )
@@ -79,7 +79,7 @@ def test_replicas_are_those_asked_for(
 def test_what_makes_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = shipped(tmp_path)
     assert job.difference(shipped(tmp_path)) is None
-    said = job.difference(shipped(tmp_path, spread=Spread(shards=2)))
+    said = job.difference(shipped(tmp_path, spread=ProcessCounts(shards=2)))
     assert said is not None
     assert "different options" in said
     monkeypatch.setenv("WHERE", "there")

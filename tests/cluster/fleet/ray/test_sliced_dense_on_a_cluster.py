@@ -13,7 +13,7 @@ from tests.e2e.test_sliced_dense import NEVER, dense_in, sliced_in
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import Spread
+from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps import dense_slices
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
@@ -46,9 +46,9 @@ def test_a_cluster_slices_an_unsliced_checkpoint_and_trains_as_one_process(
     predictor = shop.stored(here).predictor(SystemClock())
     expected = pytest.approx(predictor.predict(shop.query(predictor, *ASKED)).probabilities, 1e-5)
 
-    spread = Spread(shards=2, workers=1, replicas=1)
+    spread = ProcessCounts(shards=2, workers=1, replicas=1)
     there = JobText.read(job_of("there", 600), spread=spread, serve=True)
-    with running(there, cluster.address, wanted=ResumeSpec(), say=print, step=print) as run:
+    with running(there, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
 
         def addresses():
             return run.follow(threading.Event(), lambda _: None).serving

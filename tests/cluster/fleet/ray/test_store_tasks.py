@@ -17,11 +17,11 @@ from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.cluster.fleet.ray.connect import connected
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.identity import ensure_identity
+from trilith.ps.store.maintenance import _compact_chain
 from trilith.ps.store.names import BASES
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.tasks import StoreTask, run_in_place
-from trilith.ps.store.upkeep import _compact_chain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -13,7 +13,7 @@ import pytest
 from tests.conditions import until
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray import watch
-from trilith.cluster.fleet.ray.watch import Member, Watch
+from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,8 +62,8 @@ def test_a_process_that_never_says_who_it_is_is_replaced(
             )
 
         said: list[str] = []
-        watching = Watch(SystemClock(), said.append)
-        member = Member("silent", "silent", make)
+        watching = ActorWatcher(SystemClock(), said.append)
+        member = WatchedActor("silent", "silent", make)
         watching.add([member])
         watching.start()
         until((tmp_path / "begun").exists, "the first process")
@@ -95,8 +95,8 @@ def test_a_process_that_hung_before_anybody_watched_is_replaced_as_soon_as_anoth
         hung = int(ray.get(actor.hello.remote()).process)
         os.kill(hung, signal.SIGSTOP)
         said: list[str] = []
-        watching = Watch(SystemClock(), said.append)
-        member = Member("stopped", "stopped", lambda: actor)
+        watching = ActorWatcher(SystemClock(), said.append)
+        member = WatchedActor("stopped", "stopped", lambda: actor)
         watching.add([member])
         watching.start()
         assert watching.wait_up([member], 200.0) == []

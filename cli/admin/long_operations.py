@@ -1,0 +1,111 @@
+"""Run a long operation on a job, showing its progress and offering to cancel it on Ctrl-C."""
+
+from __future__ import annotations
+
+import shlex
+import threading
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import typer
+
+from trilith.base.errors import PsError
+from trilith.cli.admin.confirmation import is_interactive
+from trilith.cli.admin.exit_codes import AdminExit
+from trilith.cli.admin.progress import progress
+from trilith.cluster.admin.errors import AdminTimeoutError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cli.admin.progress import ProgressText
+    from trilith.cluster.admin.client import AdminClient
+
+T = TypeVar("T")
+
+# The status polling interval. Operations that finish sooner cause no poll.
+_POLL_S = 0.5
+_CALL_TIMEOUT_S = 1.0
+
+
+class _Call(Generic[T]):
+    """A call that runs in a background thread, so that the main thread can receive Ctrl-C."""
+
+    def __init__(self, call: Callable[[], T]) -> None:
+        self._call = call
+        self._respond: list[T] = []
+        self._error: BaseException | None = None
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="operation", daemon=True)
+        self._has_begun = False
+
+    def begin(self) -> None:
+        if not self._has_begun:
+            self._has_begun = True
+            self._thread.start()
+
+    def wait(self, timeout_s: float) -> bool:
+        return self._ended.wait(timeout_s)
+
+    def respond(self) -> T:
+        if self._error is not None:
+            raise self._error
+        return self._respond[0]
+
+    def _run(self) -> None:
+        try:
+            self._respond.append(self._call())
+        except BaseException as error:  # noqa: BLE001  # raised by respond()
+            self._error = error
+        finally:
+            self._ended.set()
+
+
+def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
+    """Run an operation on a job and show what it is waiting for.
+
+    Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
+    is the operation's name in the job's status, and `what` is the progress text.
+    """
+    call = _Call(do)
+    while True:
+        try:
+            call.begin()
+            with progress(what) as step:
+                while not call.wait(_POLL_S):
+                    _poll(job, name, what, step)
+            return call.respond()
+        except KeyboardInterrupt:
+            if not _is_cancelled(job, name):
+                raise typer.Exit(AdminExit.INTERRUPTED) from None
+
+
+def _poll(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
+    try:
+        found = [one for one in job.status(within_s=_CALL_TIMEOUT_S).operations if one.name == name]
+    except AdminTimeoutError:
+        step(f"{what}: the job is not responding")
+        return
+    except PsError:
+        return
+    waits_for = next((one.waits_for for one in found), None)
+    step(f"{what}: waiting for {waits_for}" if waits_for else what)
+
+
+def _is_cancelled(job: AdminClient, name: str) -> bool:
+    """Offer to cancel. Return True to keep waiting: the operation was cancelled, or cannot be."""
+    left = (
+        f"{name} is still running: see ps-admin status; to cancel it, run ps-admin cancel "
+        f"{shlex.quote(name)}"
+    )
+    try:
+        if is_interactive() and typer.confirm(f"\nCancel {name}? (no: leave it running)", err=True):
+            with progress("cancelling"):
+                job.cancel(name)
+            return True
+    except (typer.Abort, KeyboardInterrupt):
+        pass
+    except PsError as error:
+        typer.echo(f"{error}; waiting for it to finish (press Ctrl-C again to exit)", err=True)
+        return True
+    typer.echo(left, err=True)
+    return False

@@ -1,0 +1,201 @@
+"""Steps shared by commands that run a job: planning, compiling, starting and stopping."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.cli.reporter import Reporter
+    from trilith.cli.signals import StopOnSignal
+    from trilith.cluster.fleet.local.run import LocalRun
+    from trilith.cluster.fleet.local.waiting import WaitingProcess
+    from trilith.cluster.progress import RunProgress
+    from trilith.job import LoadedJob
+    from trilith.job.plan import Plan
+    from trilith.job.warmup import ProcessRole
+    from trilith.ps.store.resume import ResumeSpec
+
+# The grace period for compilation after a signal. Cached kernels may finish loading within it.
+_POLL_S = 0.1
+
+
+def planned(
+    job: Path | LoadedJob,
+    *,
+    max_examples: int | None = None,
+    store: str | None = None,
+    init_from: str | None = None,
+    keep_going: bool = False,
+    follow: bool = False,
+) -> Plan:
+    """Resolve a job or job file into a plan, applying overrides. Raises JobFileError or SourceError.
+
+    keep_going: Tolerate any share of invalid records.
+    follow: Wait for new records at the end of the source, unless the job file says otherwise.
+    """
+    from trilith.job import LoadedJob, load_job
+    from trilith.job.plan import with_options
+    from trilith.job.planner import resolve
+
+    job = job if isinstance(job, LoadedJob) else load_job(job)
+    plan = resolve(job, store=store, init_from=init_from, follow=follow)
+    return with_options(plan, max_examples=max_examples, keep_going=keep_going)
+
+
+@contextmanager
+def served_job(
+    job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
+) -> Iterator[LoadedJob]:
+    """Load a job file, and answer health checks on its ports until its servers take them over.
+
+    Call it before starting any thread, because it may fork. `http` and `replicas` override the job file.
+    """
+    from trilith.job.document import ErrorLocations, read_document
+    from trilith.job.job_file import checked_job
+    from trilith.job.resolve_runtime import serve_section
+    from trilith.serving.server.startup import starting
+
+    document = read_document(job_file, os.environ)
+    if http is not None:
+        document = document.changed(("serve", "http"), http)
+    job = checked_job(document, os.environ)
+    config = serve_section(job, ErrorLocations(job.document), replicas)
+    if config.processes > 1:
+        from trilith.serving.multiprocess.early_fork import fork_early
+
+        for _ in range(max(1, config.replicas)):
+            fork_early()
+    with starting(replace(config, shares_port=shares_ports).servers):
+        yield job
+
+
+def resume_spec(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
+    """Return the checkpoint to resume from. Raises NoStoreError if that needs a missing store."""
+    from trilith.base.errors import NoStoreError
+
+    if plan.store is None and (epoch is not None or reset):
+        raise NoStoreError("resuming from a checkpoint")
+    from trilith.ps.store.resume import ResumeSpec
+
+    return ResumeSpec(epoch, tuple(reset or ()))
+
+
+def compile_kernels(
+    plan: Plan,
+    reporter: Reporter,
+    duty: ProcessRole = "everything",
+    stop: threading.Event | None = None,
+) -> None:
+    """Compile the kernels before timing or serving starts, with progress. See unless_stopped()."""
+    from trilith.base.jit.kernel_folder import is_named
+    from trilith.job.warmup import warm_up
+
+    def notify(step: str) -> None:
+        reporter.step(step if is_named() else f"{step} (the first time it takes up to a minute)")
+
+    unless_stopped(lambda: warm_up(plan, notify, duty), stop)
+
+
+def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
+    """Run a compilation in a thread, and abandon it if `stop` is set, since it cannot be interrupted.
+
+    Raises the compilation's error, or CompilingStoppedError (see exit_if_compiling).
+    """
+    if stop is None:
+        compile_all()
+        return
+    done: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            done.set_result(compile_all())
+        except BaseException as error:  # noqa: BLE001  # raised to whoever waits
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="compile", daemon=True).start()
+    while wait([done], _POLL_S).not_done:
+        if stop.is_set():
+            raise CompilingStoppedError
+    done.result()
+
+
+class CompilingStoppedError(Exception):
+    """A signal arrived while kernels were compiling."""
+
+
+@contextmanager
+def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterator[None]:
+    """Exit immediately, after inner contexts have closed, if a compilation was abandoned.
+
+    A normal interpreter shutdown would unload LLVM while that thread uses it. `is_done` selects exit code 0.
+    """
+    try:
+        yield
+    except CompilingStoppedError:
+        sys.stderr.write(f"{name}: stopped by {signals.cause} while compiling\n")
+        sys.stderr.flush()
+        os._exit(0 if is_done else signals.exit_code)
+
+
+def local_run(
+    plan: Plan,
+    reporter: Reporter,
+    wanted: ResumeSpec,
+    *,
+    serve: bool,
+    stop: threading.Event | None = None,
+    on_progress: Callable[[RunProgress], None] | None = None,
+    waiting: WaitingProcess | None = None,
+) -> LocalRun:
+    """Create a LocalRun: open the store, check the checkpoint, and compile kernels unless `waiting`.
+
+    Progress goes to both the reporter and `on_progress`.
+    """
+    from trilith.base.clock import SystemClock
+    from trilith.base.redaction import printable_url
+    from trilith.cluster.fleet.local.run import LocalRun
+
+    def tell(progress: RunProgress) -> None:
+        reporter.progress(progress)
+        if on_progress is not None:
+            on_progress(progress)
+
+    if plan.store is not None and waiting is None:
+        reporter.step(f"opening {printable_url(plan.store.url)}")
+    duty: ProcessRole = "everything" if serve else "training"
+    return LocalRun(
+        plan,
+        clock=SystemClock(),
+        serve=serve,
+        on_progress=tell,
+        resume_from=wanted,
+        notify=reporter.notify,
+        prepare=None if waiting else lambda: compile_kernels(plan, reporter, duty, stop),
+        waiting=waiting,
+    )
+
+
+@contextmanager
+def started(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
+    """Start the run's servers, print their addresses, and close the run on exit."""
+    from trilith.base.units import Routine
+
+    with run:
+        run.start_servers()
+        reported = str if run.fleet.replicas else Routine
+        if run.admin_address is not None:
+            reporter.notify(reported(f"ps-admin reaches this job at {run.admin_address}"))
+        if run.page_url is not None:
+            reporter.notify(reported(f"status page: {run.page_url}"))
+        if run.events_address is not None:
+            reporter.notify(f"accepting events on {run.events_address}")
+        yield run

@@ -1,0 +1,102 @@
+"""The lifecycle of a local `trilith serve` process: wait for the store, train and serve, then drain."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.tracing import start_tracing
+from trilith.base.units import Routine
+from trilith.cli.reporter import reporting
+from trilith.cli.run_setup import compile_kernels, exit_if_compiling, local_run, started
+from trilith.cli.signals import StopOnSignal
+from trilith.cluster.fleet.job_ports import share_ports
+from trilith.cluster.fleet.job_processes import stop_together
+from trilith.cluster.fleet.local.waiting import WaitingProcess
+from trilith.ingest.errors import SourceError, UnusableDataError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.cli.reporter import Reporter
+    from trilith.cluster.fleet.local.run import LocalRun
+    from trilith.job.plan import Plan
+    from trilith.ps.store.resume import ResumeSpec
+    from trilith.serving.replica_process import ReplicaProcess
+
+
+def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
+    """Serve in this process until a signal arrives. For `wait`, see WaitingProcess."""
+    with (
+        StopOnSignal(reloads=True) as signals,
+        exit_if_compiling(plan.name, signals, is_done=True),
+        reporting(plan.name, plain=plain, quiet=quiet) as reporter,
+        ExitStack() as stack,
+    ):
+        run: LocalRun | None
+        if not wait:
+            run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
+        else:
+            share_ports(plan, stack)
+            plan = replace(plan, serve=replace(plan.serve, shares_port=True))
+            start_tracing(plan.tracing, plan.name)
+            waiting = WaitingProcess(plan, SystemClock(), reporter.notify)
+            stack.enter_context(waiting)
+            compile_kernels(plan, reporter, stop=signals.stop)
+            take = partial(local_run, plan, reporter, wanted, serve=True, waiting=waiting)
+            report = partial(
+                _report_addresses, plan, waiting.replicas, reporter, ", from its checkpoints"
+            )
+            run = waiting.wait(take, signals.stop, report)
+            if run is None:
+                _report_stopped(signals, reporter)
+                stop_together(waiting.replicas, signals.notice_s(plan.serve.notice_s))
+                return
+        with started(run, reporter):
+            _report_addresses(plan, run.fleet.replica_processes, reporter)
+            _train(run, signals, reporter)
+
+
+def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
+    has_left = threading.Event()
+
+    def leave() -> None:
+        try:
+            signals.stop.wait()
+            _report_stopped(signals, reporter)
+            run.leave(signals.notice_s(run.coordinator.plan.serve.notice_s))
+        finally:
+            has_left.set()
+
+    leaving = threading.Thread(target=leave, name="leave", daemon=True)
+    leaving.start()
+    try:
+        run.run(has_left, hold=True)
+    except (SourceError, UnusableDataError) as error:
+        # Bad data must not take down a previously trained model that users depend on.
+        if isinstance(error, UnusableDataError) and not run.progress().examples_before:
+            raise
+        reporter.notify(f"{error}; still serving the model trained so far")
+        run.hold(has_left)
+        raise
+    finally:
+        signals.stop.set()
+        leaving.join()
+
+
+def _report_addresses(
+    plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
+) -> None:
+    if urls := [one.http_url for one in replicas if one.http_url]:
+        reporter.notify(f"serving HTTP at {', '.join(urls)}")
+    addresses = ", ".join(one.address for one in replicas)
+    reporter.notify(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops")
+
+
+def _report_stopped(signals: StopOnSignal, reporter: Reporter) -> None:
+    cause = f" by {signals.cause}" if signals.cause else ""
+    reporter.notify(Routine(f"stopped{cause}: finishing the requests in flight"))

@@ -1,0 +1,213 @@
+"""Track operations in flight: what they wait for, which one may change the job, and cancellation."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import JobBusyError, OperationCancelledError, SpecError
+from trilith.cluster.coordinator.reports import Operation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.clock import Clock
+
+# How long an operation waits for another one to finish.
+TURN_S = 10.0
+# How often an operation checks for cancellation, and how long cancel() waits for it to end.
+_POLL_S = 0.1
+_ENDED_S = 20.0
+# Shorter waits are not logged.
+_NOTIFY_AFTER_S = 2.0
+
+
+class WaitReporter:
+    """The interface through which an operation reports its waits. This base class ignores the reports."""
+
+    def waits_for(self, what: str, now: str = "") -> None:
+        """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
+
+    def goes_on(self) -> None:
+        """Report that the wait is over. Raises OperationCancelledError."""
+
+    def changes(self) -> None:
+        """Report that the operation now changes the job and cannot be canceled. Raises OperationCancelledError."""
+
+
+NO_REPORTER = WaitReporter()
+
+
+class RunningOperation(WaitReporter):
+    """One operation in flight. Its own thread reports progress, and other threads may read or cancel it."""
+
+    def __init__(self, name: str, clock: Clock, notify: Callable[[str], None]) -> None:
+        self.name = name
+        self.kind = name.partition(" ")[0]
+        self._clock = clock
+        self._notify = notify
+        self._since_us = clock.now_us()
+        self._deciding = threading.Lock()
+        self._is_changing = False
+        self._cancelled: str | None = None
+        self._waits_for: str | None = None
+        self._what: str | None = None
+        self._waits_since_s = 0.0
+        self._reported: set[str] = set()
+        self.ended = threading.Event()
+
+    def waits_for(self, what: str, now: str = "") -> None:
+        """Record the wait, and log it once if it lasts."""
+        self._check()
+        now_s = self._clock.monotonic_s()
+        if what != self._what:
+            self._what, self._waits_since_s = what, now_s
+        self._waits_for = f"{what}; {now}" if now else what
+        if now_s - self._waits_since_s >= _NOTIFY_AFTER_S and what not in self._reported:
+            self._reported.add(what)
+            self._notify(f"{self.name} waits for {self._waits_for}")
+
+    def goes_on(self) -> None:
+        self._what = self._waits_for = None
+        self._check()
+
+    def changes(self) -> None:
+        self._what = self._waits_for = None
+        with self._deciding:
+            self._check()
+            self._is_changing = True
+
+    def cancel(self, why: str) -> bool:
+        """Cancel the operation with a reason. Return False if it has already started to change the job."""
+        with self._deciding:
+            if self._is_changing:
+                return False
+            self._cancelled = why
+            return True
+
+    def seen(self) -> Operation:
+        return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
+
+    def _check(self) -> None:
+        if self._cancelled is not None:
+            raise OperationCancelledError(
+                f"{self.name} was cancelled ({self._cancelled}); nothing was changed"
+            )
+
+
+class Operations:
+    """The operations in flight in a job. Thread-safe.
+
+    An operator command or an automatic operation must hold the lock `turn` to change the job.
+    """
+
+    def __init__(self, clock: Clock, notify: Callable[[str], None]) -> None:
+        self.turn = threading.Lock()
+        self._clock = clock
+        self._notify = notify
+        self._changing = threading.Lock()
+        self._in_flight: list[RunningOperation] = []
+        self._holder: RunningOperation | None = None
+        self._state: str | None = None
+
+    @property
+    def state(self) -> str | None:
+        """The job state to report while an operation holds the lock, or None."""
+        return self._state
+
+    def listed(self) -> tuple[Operation, ...]:
+        with self._changing:
+            return tuple(one.seen() for one in self._in_flight)
+
+    @contextmanager
+    def begun(self, name: str, *, is_single: bool = False) -> Iterator[RunningOperation]:
+        """Register an operator command for the duration of the context.
+
+        With `is_single`, raises JobBusyError if an operation whose name has the same first word is in flight.
+        """
+        one = RunningOperation(name, self._clock, self._notify)
+        with self._changing:
+            for other in self._in_flight:
+                if is_single and other.kind == one.kind:
+                    raise _rejected(other, name)
+            self._in_flight.append(one)
+        try:
+            yield one
+        finally:
+            with self._changing:
+                self._in_flight.remove(one)
+            one.ended.set()
+
+    @contextmanager
+    def last(self, name: str) -> Iterator[RunningOperation]:
+        """Register the job's shutdown, which cancels all waiting operations and cannot be canceled itself."""
+        one = RunningOperation(name, self._clock, self._notify)
+        one.changes()
+        with self._changing:
+            for other in self._in_flight:
+                other.cancel("the job is stopping")
+            self._in_flight.append(one)
+        try:
+            yield one
+        finally:
+            with self._changing:
+                self._in_flight.remove(one)
+
+    @contextmanager
+    def alone(
+        self, one: RunningOperation, state: str | None, *, timeout_s: float = TURN_S
+    ) -> Iterator[None]:
+        """Hold the lock for changing the job, and report `state` as the job's state meanwhile.
+
+        Raises JobBusyError if the lock is not free within `timeout_s`, or OperationCancelledError.
+        """
+        by_s = self._clock.monotonic_s() + timeout_s
+        while not self.turn.acquire(timeout=_POLL_S):
+            holder = self._holder
+            if self._clock.monotonic_s() >= by_s:
+                raise _rejected(holder, one.name)
+            one.waits_for(f"{_called(holder)} to end")
+        self._holder, self._state = one, state
+        try:
+            one.goes_on()
+            yield
+        finally:
+            self._holder = self._state = None
+            self.turn.release()
+
+    def cancel(self, name: str | None = None) -> Operation:
+        """Cancel the newest operation with this name (default: the only one), and wait until it ends.
+
+        Raises SpecError if there is no clear match, or JobBusyError if it is already changing the job.
+        """
+        with self._changing:
+            found = list(self._in_flight)
+        chosen = [one for one in found if name in (None, one.name)]
+        names = ", ".join(repr(one.name) for one in found)
+        if not found:
+            raise SpecError("there is no operation in progress to cancel")
+        if not chosen:
+            raise SpecError(f"no operation {name!r} is in progress; in progress: {names}")
+        if name is None and len(chosen) > 1:
+            raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
+        one = chosen[-1]
+        seen = one.seen()
+        if not one.cancel("by an operator"):
+            raise JobBusyError(
+                f"{one.name} is already changing the job, so it can no longer be canceled; it will run "
+                "to completion"
+            )
+        one.ended.wait(_ENDED_S)
+        return seen
+
+
+def _called(holder: RunningOperation | None) -> str:
+    """Return the lock holder's name. None stands for the guard or the switch to the live stream."""
+    return "an automatic operation" if holder is None else holder.name
+
+
+def _rejected(holder: RunningOperation | None, name: str) -> JobBusyError:
+    return JobBusyError(
+        f"{_called(holder)} is in progress, so {name} was not started; try again when it has finished"
+    )

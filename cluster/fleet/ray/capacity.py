@@ -1,0 +1,217 @@
+"""Determine whether the cluster has capacity for more shards or a new run: now, later or never."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import ray
+from ray.util.placement_group import placement_group_table
+
+from trilith.base.errors import JobBusyError
+from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
+from trilith.cluster.fleet.ray.names import belongs_to
+from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.job.operator_sections import ResourcesSection
+
+# Ray counts resources in units of this size.
+_GRAIN = 1e-4
+# The node type prefix of machines that the autoscaler did not start.
+_BY_HAND = "node_"
+_LISTED = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The resources of one cluster machine. `held` is the part that the job itself holds."""
+
+    total: Mapping[str, float]
+    free: Mapping[str, float]
+    held: Mapping[str, float] = field(default_factory=dict)
+
+    def left_to_others(self) -> dict[str, float]:
+        """Return the resources that would be free if only this job ran on the machine."""
+        return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
+
+
+def fits(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
+    """Return whether the groups, which must differ only in name, fit into each machine's free resources."""
+    if not rooms:
+        return True
+    first = rooms[0]
+    each = [_times(machine, first.bundles[0]) for machine in free]
+    if first.apart == "required":
+        # A machine holds at most one process of each group.
+        each = [min(times, len(rooms)) for times in each]
+    return sum(each) >= len(rooms) * first.processes
+
+
+def find(
+    rooms: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
+) -> str | None:
+    """Describe what could free capacity for the groups. Return "" if they fit now, or None if they never will."""
+    if fits(rooms, [machine.free for machine in machines]):
+        return ""
+    if may_grow:
+        return "the cluster's autoscaler may add machines"
+    if fits(rooms, [machine.left_to_others() for machine in machines]):
+        return "other jobs hold the missing resources and may release them"
+    return None
+
+
+def machines_for(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
+    """Return the current resources of all live machines. See capacity_text() for `beside`."""
+    free = free_by_node()
+    held = _held(job, [(node_id, needs.bundle()) for node_id, needs in beside])
+    return [
+        Machine(node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]])
+        for node in ray.nodes()
+        if node["Alive"]
+    ]
+
+
+def free_once_ended(
+    job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str]
+) -> dict[str, dict[str, float]]:
+    """Return each node's free resources after a job stops, except for its groups named in `but`.
+
+    `beside` lists what the job holds outside its placement groups.
+    """
+    free, held = free_by_node(), _held(job, beside, but)
+    found: dict[str, dict[str, float]] = {}
+    for node in ray.nodes():
+        if node["Alive"]:
+            now, given = free.get(node["NodeID"], {}), held[node["NodeID"]]
+            found[node["NodeID"]] = {
+                name: min(total, now.get(name, 0.0) + given[name])
+                for name, total in node["Resources"].items()
+            }
+    return found
+
+
+def lacking(
+    rooms: Sequence[PlacementRequest],
+    beside: Sequence[tuple[str | None, str, ResourcesSection]],
+    free: Mapping[str, Mapping[str, float]],
+) -> list[PlacementRequest]:
+    """Return the groups that do not fit if the most demanding go first, each to the emptiest machine.
+
+    `beside` lists single processes as (required node or None, description, resources).
+    """
+    left = {node: dict(amounts) for node, amounts in free.items()}
+    wishes = [
+        (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
+    ]
+    wishes += [(None, room) for room in rooms]
+
+    def choosiness(wish: tuple[str | None, PlacementRequest]) -> tuple[float, ...]:
+        node, needs = wish[0], wish[1].needs
+        is_apart = wish[1].apart == "required"
+        return (
+            node is not None,
+            len(needs.custom),
+            is_apart,
+            needs.memory_bytes or 0,
+            needs.num_cpus,
+        )
+
+    missing = []
+    for only, room in sorted(wishes, key=choosiness, reverse=True):
+        allowed = [node for node in left if only in (None, node)]
+        for bundle in room.bundles:
+            times, node = max(
+                ((_times(left[one], bundle), one) for one in allowed), default=(0, "")
+            )
+            if times < 1:
+                missing.append(room)
+                break
+            left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
+            if room.apart == "required":
+                allowed.remove(node)
+    return missing
+
+
+def may_grow() -> bool:
+    """Return whether the cluster has an autoscaler, according to its latest report."""
+    if is_autoscaler_v2():
+        return True  # its reports do not distinguish manually started machines
+    found = autoscaler_report()
+    return found is not None and scales(found)
+
+
+def scales(status: Mapping[str, Any]) -> bool:
+    """Return whether a report of Ray's monitor shows machines that an autoscaler started."""
+    report = status.get("autoscaler_report") or {}
+    kinds = [
+        *report.get("active_nodes", {}),
+        *(kind for _, kind, *_ in report.get("pending_nodes", ())),
+    ]
+    return any(not kind.startswith(_BY_HAND) for kind in kinds)
+
+
+def awaited_for(
+    job: str, rooms: Sequence[PlacementRequest], beside: Sequence[tuple[str, ResourcesSection]]
+) -> str | None:
+    """Run find() on the current cluster. See capacity_text() for `beside`."""
+    return find(rooms, machines_for(job, beside), may_grow=may_grow())
+
+
+def capacity_text(
+    job: str, rooms: Sequence[PlacementRequest], beside: Sequence[tuple[str, ResourcesSection]]
+) -> str:
+    """Describe whether more shards fit now or must wait. Raises JobBusyError if they never will fit.
+
+    `beside` lists what the job holds outside its placement groups, with the node IDs.
+    """
+    wanted = wanted_text(rooms)
+    awaited = awaited_for(job, rooms, beside)
+    if awaited is None:
+        raise JobBusyError(
+            f"the cluster has no capacity for more shards, so nothing was changed; needed: {wanted}; "
+            f"{free_text()}. Add machines, or restart the job with lower cluster.resources or fewer "
+            "standbys"
+        )
+    if awaited:
+        return f"there is no capacity yet for {wanted}; {free_text()}; {awaited}"
+    return f"there is capacity for {wanted}"
+
+
+def wanted_text(rooms: Sequence[PlacementRequest]) -> str:
+    more = f"; {len(rooms) - _LISTED} more such" if len(rooms) > _LISTED else ""
+    return "; ".join(map(str, rooms[:_LISTED])) + more
+
+
+def free_text() -> str:
+    lines = free_resources()
+    more = f"; {len(lines) - _LISTED} more" if len(lines) > _LISTED else ""
+    return "free: " + "; ".join(lines[:_LISTED]) + more
+
+
+def _held(
+    job: str, beside: Sequence[tuple[str, Mapping[str, float]]], but: Collection[str] = ()
+) -> defaultdict[str, Counter[str]]:
+    held = defaultdict[str, Counter[str]](Counter)
+    for node_id, bundle in beside:
+        held[node_id].update(bundle)
+    for group in placement_group_table().values():
+        if (
+            group["state"] == "REMOVED"
+            or group["name"] in but
+            or not belongs_to(job, group["name"])
+        ):
+            continue
+        for number, bundle in group["bundles"].items():
+            held[group["bundles_to_node_id"].get(number, "")].update(bundle)
+    return held
+
+
+def _times(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
+    return min(
+        math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()
+    )

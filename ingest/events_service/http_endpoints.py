@@ -1,0 +1,247 @@
+"""The HTTP endpoints for events, which relay JSON to the events service and return its gRPC errors."""
+
+import json
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.base.rpc.addresses import is_loopback
+from trilith.base.rpc.http_calls import (
+    Double,
+    Endpoint,
+    HttpCall,
+    HttpError,
+    HttpService,
+    Int64,
+    decoded_json,
+    decoding,
+)
+from trilith.base.rpc.json_bodies import check_containers, parse
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import Tokens
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.events_service.relay import EventsRelay, RelayError
+from trilith.ingest.events_service.server import EventsLimits
+from trilith.ingest.events_service.settings import EventsServiceSection
+from trilith.ingest.joiner.spec import UNUSED
+from trilith.model.canonical import text_of
+
+# How long a request without a deadline waits for the service, such as during a handover.
+_TIMEOUT_S = 20.0
+_LIMITS = EventsLimits()
+# The maximum size of an append request apart from its records.
+_FRAME_BYTES = 2_048
+_LONGEST_NAME = 200
+_CLICK = "click"
+_ONCE = {
+    "producer": "A unique name for the sender. Together with sequence, it makes retries safe.",
+    "sequence": "The request's number, starting at 1 and increasing for each producer and stream. A request "
+    "whose number is not above the last one has no effect.",
+}
+
+
+class Feedback(Struct, forbid_unknown_fields=True):
+    """A user's action on an item from a prediction or recommendation response."""
+
+    request_id: Annotated[str | Int64, Meta(description="The response's request_id.")]
+    item: Annotated[
+        str | Int64 | Double | bool | None,
+        Meta(
+            description="The item, as identified by serve.impressions.item. Required unless action is unused."
+        ),
+    ] = None
+    action: Annotated[
+        str,
+        Meta(
+            description="The user's action. The action unused means that the response, or this item, was not "
+            "shown and yields no training example."
+        ),
+    ] = _CLICK
+    value: Double = 1.0
+    event_ts_us: Annotated[
+        Int64 | None, Meta(description="Microseconds since the Unix epoch. 0 or null means now.")
+    ] = None
+
+
+class Appended(Struct, omit_defaults=True):
+    """Confirmation that the records are durable. `is_repeated` is true if the request was a retry."""
+
+    records: Int64
+    is_repeated: bool
+    warning: Annotated[str, Meta(description="Why some records will not be trained on.")] = ""
+
+
+class _AnyObject(Struct, gc=False):
+    """A JSON object whose members are skipped."""
+
+
+_Feedbacks = Feedback | list[Feedback]
+_Records = Annotated[
+    dict[str, Any] | list[dict[str, Any]],
+    Meta(description="A record, an array, or JSON lines. event_ts_us defaults to now."),
+]
+_FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
+_OBJECTS = msgspec.json.Decoder(list[_AnyObject])
+_ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
+
+
+def events_over_http(
+    section: EventsServiceSection | None,
+    actions: str,
+    target: str | None,
+    host: str,
+    tls: Tls | None,
+) -> HttpService:
+    """Build the HTTP service for events. Raises SpecError for unusable token files.
+
+    `section` is None if the job accepts no events. `actions` is the feedback stream. For `target`, see
+    EventsRelay.
+    """
+    clock = SystemClock()
+    relay = None if section is None else EventsRelay(section, clock, target)
+    # The events service enforces each token's rate limit.
+    sources = [replace(one, calls_per_s=None) for one in section.tokens] if section else []
+    barred = None if section is None else _why_barred(section, host, tls)
+
+    def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
+        if relay is None:
+            why = "this job does not accept events; add an events section to its job file"
+            raise HttpError("NOT_FOUND", why)
+        if barred is not None:
+            raise HttpError("PERMISSION_DENIED", barred)
+        if call.is_from_browser and not sources:
+            why = (
+                "events from browsers need a token, or any web page could poison the model; add "
+                "events.tokens"
+            )
+            raise HttpError("PERMISSION_DENIED", why)
+        if call.is_forwarded and not sources:
+            why = (
+                "events forwarded by a proxy need a token, because other machines could otherwise "
+                "poison the model; add events.tokens"
+            )
+            raise HttpError("PERMISSION_DENIED", why)
+        request = _request(call, stream, lines_of(call.body))
+        left_s = call.time_remaining()
+        # If no tokens are configured, the caller's token is ignored.
+        token = call.token.decode() if sources else ""
+        try:
+            respond = relay.append(request, _TIMEOUT_S if left_s is None else left_s, token)
+        except RelayError as error:
+            raise HttpError(error.code, str(error), error.retry_after_s) from error
+        except SpecError as error:
+            raise HttpError("UNAVAILABLE", f"cannot call the events service: {error}") from error
+        return Appended(respond.records, respond.is_repeated, respond.warning)
+
+    endpoints = (
+        Endpoint(
+            "POST",
+            "/v1/feedback",
+            "Feedback",
+            "Report users' actions on the items that they were shown.",
+            lambda call: append(call, actions, partial(_feedback_lines, now_us=clock.now_us())),
+            Appended,
+            _Feedbacks,
+            _ONCE,
+        ),
+        Endpoint(
+            "POST",
+            "/v1/events/{stream}",
+            "Append",
+            "Append records to a stream atomically.",
+            lambda call: append(call, call.parameters["stream"], _record_lines),
+            Appended,
+            _Records,
+            _ONCE,
+        ),
+    )
+    return HttpService(
+        "events",
+        endpoints,
+        _LIMITS.threads,
+        _LIMITS.max_calls,
+        _LIMITS.max_message_bytes - _FRAME_BYTES,
+        Tokens(sources, clock) if sources else None,
+        close=(lambda: None) if relay is None else relay.close,
+    )
+
+
+def _why_barred(section: EventsServiceSection, host: str, tls: Tls | None) -> str | None:
+    """Return why this port is less protected than the events service, or None if it is not."""
+    if not section.tokens and not is_loopback(host):
+        return "other machines can reach this port and could poison the model with events; add events.tokens"
+    if section.tls is not None and (tls is None or section.tls.ca not in (None, tls.ca)):
+        return "events.tls is stricter than this port's TLS settings; use the same settings in serve.tls"
+    return None
+
+
+def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
+    producer, sequence = (call.parameters.get(name, "") for name in _ONCE)
+    is_number = sequence.isdecimal() and len(sequence) < 19
+    if (producer or sequence) and not (producer and is_number):
+        why = "send producer (a name) and sequence (an integer from 1) together"
+        raise HttpError("INVALID_ARGUMENT", why)
+    if not all(name.isprintable() and len(name) <= _LONGEST_NAME for name in (stream, producer)):
+        why = f"stream and producer names must have at most {_LONGEST_NAME} printable characters"
+        raise HttpError("INVALID_ARGUMENT", why)
+    request = pb.AppendRequest(
+        stream=stream, producer=producer, sequence=int(sequence or 0), json_lines=lines
+    )
+    if request.ByteSize() > _LIMITS.max_message_bytes:
+        raise HttpError("INVALID_ARGUMENT", "the request is too large; send smaller batches")
+    return request
+
+
+def _feedback_lines(body: bytes, now_us: int) -> bytes:
+    """Convert feedback to JSON lines, timestamped now so that a delayed append cannot miss its window."""
+    said = decoded_json(_FEEDBACKS, body)
+    several = said if isinstance(said, list) else [said]
+    for one in several:
+        # Go, Java and .NET write "" and 0 for fields that are not set.
+        one.action = one.action or _CLICK
+        one.event_ts_us = one.event_ts_us or now_us
+        if one.request_id == "":
+            raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; copy it from the response")
+        if not math.isfinite(one.value):
+            raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
+        if isinstance(one.item, float):
+            one.item = text_of(one.item)
+        if one.item in (None, "") and one.action != UNUSED:
+            why = f"missing required field `item`; only the action {UNUSED} may omit it"
+            raise HttpError("INVALID_ARGUMENT", why)
+    return msgspec.json.Encoder().encode_lines(several)
+
+
+def _record_lines(body: bytes) -> bytes:
+    """Convert an array or an object, over any number of lines, to one record a line. Any other body is left as it is."""
+    with decoding(body):
+        check_containers(body)
+        if body.lstrip().startswith(b"["):
+            records = _elements(body)
+        else:
+            try:
+                parse(body)
+            except (msgspec.MsgspecError, ValueError, RecursionError):
+                return body  # JSON lines; the events service reports an invalid one
+            records = [body]
+    # JSON strings cannot contain raw newlines.
+    return b"\n".join(one.replace(b"\n", b" ") for one in records)
+
+
+def _elements(array: bytes) -> list[bytes]:
+    """Split a JSON array of objects. Raises as base.rpc.json_bodies.parse does."""
+    try:
+        _OBJECTS.decode(array)  # stops at the first other value, of which there may be millions
+    except msgspec.ValidationError:
+        raise
+    except msgspec.DecodeError:  # maybe NaN
+        records = msgspec.convert(parse(array), list[dict[str, Any]])
+        return [json.dumps(one).encode() for one in records]
+    return [bytes(one) for one in _ELEMENTS.decode(array)]

@@ -1,0 +1,66 @@
+"""A joiner's status and stall detection, for observers that cannot see its streams."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from trilith.base.clock import Clock
+    from trilith.ingest.joiner.records import JoinCounts
+
+# A step takes a fraction of a second, unless a disk hangs.
+_STEP_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class JoinState:
+    """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled."""
+
+    counts: JoinCounts | None = None
+    fault: str = ""
+    stalled_s: float = 0.0
+
+
+class JoinWatch:
+    """A stall detector that the joiner's thread updates between steps and other threads read.
+
+    The watermark may stand still while a partition is awaited, and after a pause for the length of the pause.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._counts: JoinCounts | None = None
+        self._fault = ""
+        self._timeout_s = 0.0
+        self._watermark_us = 0
+        self._moved_s: float | None = None
+        self._stepped_s = self._held_back_s = 0.0
+
+    def begin(self, timeout_s: float) -> None:
+        """Record that joining has started. `timeout_s` is how long the watermark may stand still."""
+        self._fault, self._timeout_s = "", timeout_s
+        self._moved_s = self._stepped_s = self._clock.monotonic_s()
+
+    def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
+        """Record a completed step. For `held_back_s`, see Inputs."""
+        self._held_back_s = held_back_s
+        self._counts, self._stepped_s = counts, self._clock.monotonic_s()
+        if watermark_us != self._watermark_us or not counts.waiting:
+            self._watermark_us, self._moved_s = watermark_us, self._stepped_s
+
+    def fail(self, fault: str) -> None:
+        """Record that joining has stopped with an error, until the next begin()."""
+        self._fault, self._moved_s = fault, None
+
+    @property
+    def state(self) -> JoinState:
+        moved_s, now_s = self._moved_s, self._clock.monotonic_s()
+        if moved_s is None:
+            return JoinState(self._counts, self._fault)
+        step_s, still_s = now_s - self._stepped_s, now_s - moved_s
+        if step_s <= _STEP_S:
+            step_s = 0.0
+        if still_s <= self._timeout_s + self._held_back_s:
+            still_s = 0.0
+        return JoinState(self._counts, self._fault, max(step_s, still_s))

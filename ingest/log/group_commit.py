@@ -1,0 +1,83 @@
+"""A group-commit queue, in which the first waiting thread does the work of the others.
+
+As in LevelDB's writer queue, only the threads whose work is done and the next leader are woken.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+T = TypeVar("T")
+
+
+class _Turn(Generic[T]):
+    """One caller's work. `woken` is released when the work is done or the caller becomes the leader."""
+
+    __slots__ = ("has_left", "is_done", "woken", "work")
+
+    def __init__(self, work: T) -> None:
+        self.work = work
+        self.woken = threading.Lock()
+        self.woken.acquire()
+        self.is_done = self.has_left = False
+
+
+class GroupCommitQueue(Generic[T]):
+    """A queue that runs the work of several threads in arrival order, on one of them at a time.
+
+    gather: Returns how many of the waiting items to process together.
+    do: Processes a group. It must not raise, except when the thread is interrupted.
+    """
+
+    def __init__(
+        self, gather: Callable[[Sequence[T]], int], do: Callable[[Sequence[T]], None]
+    ) -> None:
+        self._gather = gather
+        self._do = do
+        self._lock = threading.Lock()
+        # The first entry is the leader, which is doing the work or has been woken to do it.
+        self._waiting: deque[_Turn[T]] = deque()
+
+    def take(self, work: T) -> None:
+        """Queue work, and return once this or another thread has done it."""
+        turn = _Turn(work)
+        with self._lock:
+            self._waiting.append(turn)
+            is_first = self._waiting[0] is turn
+        if not is_first:
+            try:
+                turn.woken.acquire()
+            except BaseException:  # a signal
+                with self._lock:
+                    turn.has_left = True
+                    if self._waiting and self._waiting[0] is turn:
+                        self._wake_next(0)
+                raise
+        if not turn.is_done:
+            self._lead()
+
+    def _lead(self) -> None:
+        with self._lock:
+            count = self._gather([turn.work for turn in self._waiting])
+            group = [self._waiting[i] for i in range(count)]
+        try:
+            self._do([turn.work for turn in group])
+        finally:
+            with self._lock:
+                self._wake_next(count)
+
+    def _wake_next(self, done: int) -> None:
+        """Release the first `done` waiters, and wake the next leader."""
+        for _ in range(done):
+            turn = self._waiting.popleft()
+            turn.is_done = True
+            turn.woken.release()
+        while self._waiting and self._waiting[0].has_left:
+            self._waiting.popleft()
+        if self._waiting:
+            self._waiting[0].woken.release()

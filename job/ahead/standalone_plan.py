@@ -1,0 +1,89 @@
+"""Build a plan from the job file alone, without data, store, broker or secrets, as in an image build."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.document import read_document
+from trilith.job.errors import JobFileError
+from trilith.job.job_file import checked_job
+from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
+from trilith.job.resolve_access import token_variables
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from trilith.job import LoadedJob
+    from trilith.job.document import Document, KeyPath
+    from trilith.job.plan import Plan
+
+_STAND_IN = "not-set-while-kernels-are-compiled"
+
+
+class _Environment(dict[str, str]):
+    """The process environment, with a placeholder for each unset variable that the job file uses."""
+
+    def __init__(self, file: Path) -> None:
+        super().__init__(os.environ)
+        self._file = file
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Look up a variable. The caller has already checked that the file's size is reasonable."""
+        if not super().get(name) and f"${{{name}}}".encode() in self._file.read_bytes():
+            self[name] = f"{_STAND_IN}-{name}"
+        return super().get(name, default)
+
+
+def standalone_plan_of(file: Path) -> Plan | None:
+    """Return a job file's plan, or None if the plan depends on a base model's store. Raises JobFileError."""
+    environment = _Environment(file)
+    job = _job_of(read_document(file, environment), environment)
+    if job.settings.base is not None:
+        return None
+    tokens = dict.fromkeys(token_variables(job.settings), _STAND_IN)
+    return resolve(replace(job, environment={**environment, **tokens}), source=NoSource())
+
+
+def _job_of(document: Document, environment: _Environment) -> LoadedJob:
+    """Validate the job. Keys that cannot hold a placeholder, such as a port, get their defaults."""
+    try:
+        return checked_job(document, environment)
+    except JobFileError as error:
+        wrong = {problem.key for problem in error.problems}
+        unset = [path for path in _with_stand_in(document.root) if document.dotted(path) in wrong]
+        if not unset:
+            raise
+    less = document
+    for path in unset:
+        less = _without(less, path)
+    try:
+        return checked_job(less, environment)
+    except JobFileError as error:
+        needed = {document.dotted(path) for path in unset}
+        reported = (
+            "is required, but its environment variable is not set; set the variable, or omit the job "
+            "file to compile all kernels"
+        )
+        raise JobFileError(
+            [replace(one, message=reported) if one.key in needed else one for one in error.problems]
+        ) from error
+
+
+def _without(document: Document, path: KeyPath) -> Document:
+    rest = {key: value for key, value in document.at(path[:-1]).items() if key != path[-1]}
+    return document.changed(path[:-1], rest) if path[:-1] else replace(document, root=rest)
+
+
+def _with_stand_in(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
+    if isinstance(value, dict):
+        for key, each in value.items():
+            if isinstance(each, str) and _STAND_IN in each:
+                yield (*path, key)
+            yield from _with_stand_in(each, (*path, key))
+    elif isinstance(value, list):
+        for place, each in enumerate(value):
+            yield from _with_stand_in(each, (*path, place))

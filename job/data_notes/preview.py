@@ -1,0 +1,64 @@
+"""A preview of a job's data: the first records of a few partitions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import PreviewableSource, close_stream
+from trilith.job.event_source import FilesSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.job_file import LoadedJob
+    from trilith.model.assemble import ExampleSpec
+
+
+@dataclass(frozen=True, slots=True)
+class DataPreview:
+    """A job with the first records of its first, middle and last partition, skipping empty ones.
+
+    source: Allows reading more records. If None, only `heads` is available.
+    """
+
+    job: LoadedJob
+    examples: ExampleSpec
+    heads: Sequence[EventChunk]
+    source: Source | None = None
+
+    def first_chunks(self) -> Iterator[pa.RecordBatch]:
+        """Yield more records of each head's partition than a preview has, if they are cheap to read."""
+        section = self.job.settings.source
+        # Sorting would read the whole file, and a live source may block.
+        is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)
+        if not is_plain or self.source is None:
+            return
+        for head in self.heads:
+            chunks = self.source.read(head.span.partition, 0)
+            try:
+                first = next(iter(chunks), None)
+            except SourceError:  # Training meets the error again and reports it.
+                return
+            finally:
+                close_stream(chunks)
+            if first is not None:
+                yield first.columns
+
+
+def first_records(source: Source) -> Iterator[EventChunk]:
+    """Yield the records for a preview. Read errors are ignored here, because training reports them."""
+    if not isinstance(source, PreviewableSource):
+        return
+    try:
+        names = source.partitions()
+        for at in sorted({0, len(names) // 2, len(names) - 1} if names else ()):
+            head = next(iter(source.preview(names[at])), None)
+            if head is not None and head.columns.num_rows:
+                yield head
+    except SourceError:
+        return

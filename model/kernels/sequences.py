@@ -1,0 +1,52 @@
+"""A kernel that reads and updates sequence features slate by slate, in stream order."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.base.arrays import I64, U32, U64, Bool, Int
+from trilith.base.jit.decorators import kernel
+from trilith.ps.kernels.intrinsics import load
+from trilith.ps.kernels.sequences import ENTRY, bits_at, remember, sequenced
+
+
+@kernel
+def look_up_and_record(
+    places: I64,
+    slates: I64,
+    ticks: I64,
+    orders: I64,
+    happened: Bool,
+    bits: I64,
+    rows: U32,
+    recorded: U32,
+    width: Int,
+    most: Int,
+    out: U64,
+    offsets: I64,
+) -> None:
+    """Look up each example's latest entries from before its slate, then record the slate's own events.
+
+    Example i gets up to `most` values, latest first, in out[offsets[i]:offsets[i + 1]] (uint64[n * most]).
+    `places` (int64[n]) holds each example's row or -1, and `slates` (int64[p + 1]) the slate offsets. Examples
+    flagged in `happened` add an entry of ticks, orders (ps.event_order) and bits (int64[n] each) to both
+    `rows` and `recorded` (uint32[u * width] each).
+    """
+    found = 0
+    offsets[0] = 0
+    for slate in range(len(slates) - 1):
+        for i in range(slates[slate], slates[slate + 1]):
+            if places[i] >= 0:
+                at = places[i] * width
+                for entry in range(at, at + most * ENTRY, ENTRY):
+                    if load(rows, entry) == np.uint32(0):
+                        break
+                    out[found] = np.uint64(bits_at(rows, entry))
+                    found += 1
+            offsets[i + 1] = found
+        for i in range(slates[slate], slates[slate + 1]):
+            if happened[i] and places[i] >= 0:
+                at = places[i] * width
+                order = sequenced(rows, at, width, ticks[i], orders[i])
+                remember(rows, at, width, ticks[i], order, bits[i])
+                remember(recorded, at, width, ticks[i], order, bits[i])

@@ -1,0 +1,96 @@
+"""Kernels that compare a statistic between the items of a slate (the items shown together)."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
+
+# How a statistic is transformed within its slate.
+PLAIN, LEAD, RANK, SIZE = 0, 1, 2, 3
+# Up to this slate size, comparing all pairs is faster than sorting.
+SHORT_SLATE = 32
+
+
+@inlined
+def _sort(values: F32, size: Int) -> None:
+    """Sort values[:size] in ascending order (Shellsort with the gaps of Ciura 2001)."""
+    for gap in (701, 301, 132, 57, 23, 10, 4, 1):
+        for i in range(gap, size):
+            value, j = values[i], i
+            while j >= gap and values[j - gap] > value:
+                values[j] = values[j - gap]
+                j -= gap
+            values[j] = value
+
+
+@inlined
+def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int:
+    """Count the elements of the sorted ordered[:size] that are below `value`, or also equal if `equal`."""
+    low, left = np.int64(0), size
+    while left > 0:
+        half = left >> 1
+        found = ordered[low + half]
+        if found < value or (equal and found == value):
+            low += half + 1
+            left -= half + 1
+        else:
+            left = half
+    return low
+
+
+@inlined
+def within_slate(
+    measured: F32, begin: Int, end: Int, inputs: I64, ordered: F32, out: F32, first: Int
+) -> None:
+    """Compute the model inputs of one slate; see within_slates()."""
+    size = end - begin
+    for k in range(len(inputs)):
+        m, context, column = inputs[k, 0], inputs[k, 1], first + k
+        if context == PLAIN:
+            for i in range(begin, end):
+                out[i, column] = measured[m, i]
+        elif context == SIZE:
+            for i in range(begin, end):
+                out[i, column] = np.float32(size)
+        elif context == LEAD:
+            total = 0.0
+            for i in range(begin, end):
+                total += measured[m, i]
+            mean = total / size
+            for i in range(begin, end):
+                out[i, column] = np.float32(measured[m, i] - mean)
+        elif size > SHORT_SLATE:
+            for i in range(begin, end):
+                value = measured[m, i]
+                ordered[i - begin] = np.float32(np.inf) if math.isnan(value) else value
+            _sort(ordered, size)
+            for i in range(begin, end):
+                value = measured[m, i]
+                lower = _count_below(ordered, size, value, False)
+                upper = _count_below(ordered, size, value, True)
+                rank = np.float32((lower + upper) / (2.0 * size))
+                out[i, column] = value if math.isnan(value) else rank
+        else:
+            for i in range(begin, end):
+                value, below = measured[m, i], 0
+                for j in range(begin, end):
+                    below += 2 * (measured[m, j] < value) + (measured[m, j] == value)
+                rank = np.float32(below / (2.0 * size))
+                out[i, column] = value if math.isnan(value) else rank
+
+
+@called_with(matrices="measured inputs out")
+@kernel
+def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F32) -> None:
+    """Turn statistics into model inputs: unchanged, minus the slate mean, or ranked within the slate.
+
+    measured: float32[m, n]. slates: int64[p + 1], slate offsets. inputs: int64[k, 2], the statistic's index
+        and its transform. ordered: float32[n], scratch. out: float32[n, k]. A rank is the fraction of the
+        slate with a lower value, where ties count half. NaN (a mean of no values) stays NaN.
+    """
+    for slate in range(len(slates) - 1):
+        within_slate(measured, slates[slate], slates[slate + 1], inputs, ordered, out, 0)

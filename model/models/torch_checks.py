@@ -1,0 +1,168 @@
+"""Check a PyTorch module on the kinds of batch that a stream produces, before the job starts (ADR 0082)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.errors import ModelOptionsError
+from trilith.model.models.torch_batch_norm import streaming_batch_norm
+from trilith.model.models.torch_module import import_torch, saved_buffers, seeded
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from trilith.model.models.torch_module import ModuleSpec
+
+logger = logging.getLogger(__name__)
+
+# A prime, which is unlikely to equal another dimension.
+_EXAMPLES = 11
+# Relative to the largest logit. Rounding differs between batch sizes by about 1e-6.
+_TOLERANCE = 1e-4
+
+
+@cache
+def checked_spec(spec: ModuleSpec) -> ModuleSpec:
+    """Return the spec with the adaptations that its module needs. Raises ModelOptionsError if the module cannot work."""
+    torch = import_torch()
+    with seeded(0), torch.enable_grad():
+        module = spec.make()
+        with torch.no_grad():
+            for one in module.parameters():
+                if not one.any():  # a layer that starts at zero would hide the layers below it
+                    one.uniform_(0, 0.1)
+        trial = _Trial(spec, module)
+        trial.check_zeros()
+        trial.check_histories()
+        trial.check_independence()
+        trial.check_buffers()
+    return trial.spec
+
+
+class _Trial:
+    """The startup checks of one module. A check that finds a workaround updates `spec`."""
+
+    def __init__(self, spec: ModuleSpec, module: Any) -> None:
+        self.spec, self._module, self._torch = spec, module, import_torch()
+        self._initial = {name: one.clone() for name, one in saved_buffers(module).items()}
+
+    def check_zeros(self) -> None:
+        """Check the zeros that pad a history, and those that stand for an unknown ID or a missing vector."""
+        padded = self.spec.synthetic(_EXAMPLES, empty=())
+        if not self._is_finite(padded):
+            filled = [np.where(one == 0, np.ones_like(one), one) for one in padded]
+            if self._is_finite(filled):
+                raise self.spec.error(
+                    "returns NaN or infinity for the zeros that pad a history. Use F.normalize, or add an epsilon to the divisor"
+                )
+        elif not self._is_finite([*map(np.zeros_like, padded[:3]), *padded[3:]]):
+            logger.warning(
+                "%s returns NaN or infinity for inputs of zeros, which stand for unknown IDs and missing vectors. Use F.normalize, "
+                "or add an epsilon to the divisor",
+                self.spec.path,
+            )
+
+    def check_histories(self) -> None:
+        """Find the histories that must not be empty, and check that one entry of zeros works instead."""
+        names = tuple(self.spec.shapes.histories)
+        # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
+        is_finite = self._is_finite(self.spec.synthetic(_EXAMPLES, empty=()))
+        for empty in (*((name,) for name in names), *([names] if len(names) > 1 else [])):
+            if self._problem(empty, expects_finite=is_finite) is None:
+                continue
+            self.spec = replace(self.spec, never_empty=(*self.spec.never_empty, *empty))
+            if problem := self._problem(empty, expects_finite=is_finite):
+                raise self.spec.error(
+                    f"{problem} if the history {' and '.join(empty)} is empty, as it is for every new user. "
+                    f"Build masks from x.lengths[{empty[0]!r}], not from the values"
+                )
+
+    def check_independence(self) -> None:
+        """Check that an example has the same logit in every batch."""
+        arrays = self.spec.synthetic(_EXAMPLES)
+        together = self._predicted(arrays)
+        if not _agree(together, self._predicted(arrays)):
+            raise self.spec.error(
+                "returns different logits for the same batch in eval() mode. Use nn.Dropout or pass training=self.training to "
+                "dropout, and keep no state between calls"
+            )
+        for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
+            if not _agree(together[rows], self._predicted([one[rows] for one in arrays])):
+                raise self.spec.error(
+                    "returns a logit that depends on the other examples of the batch, so training, serving and scoring would "
+                    "disagree. Dimension 0 is the batch: set batch_first=True in attention, Transformer and recurrent layers, "
+                    "keep track_running_stats=True in batch norms, and take no mean, maximum or softmax over that dimension"
+                )
+
+    def check_buffers(self) -> None:
+        """Find buffers in which the module's own code keeps statistics of its batches."""
+        states = []
+        for n in (2, _EXAMPLES):
+            self._reset(training=True)
+            with seeded(0), streaming_batch_norm(n) as mode:
+                self.spec.logits(self._module, self._tensors(self.spec.synthetic(n)))
+            each = saved_buffers(self._module).items()
+            handled = {*map(id, mode.updated)}
+            states.append(
+                {
+                    name: one.numpy(force=True).tobytes()
+                    for name, one in each
+                    if id(one) not in handled
+                }
+            )
+        if own := [name for name, values in states[0].items() if values != states[1].get(name)]:
+            self.spec = replace(self.spec, has_own_statistics=True)
+            logger.warning(
+                "%s updates %s from each batch. On a live stream a batch can be one user's slate, in which the user's features "
+                "do not vary. Use nn.BatchNorm1d or nn.LayerNorm to normalize",
+                self.spec.path,
+                ", ".join(own),
+            )
+
+    def _problem(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
+        """Describe how the module fails if these histories are empty in some or all examples. None: it works."""
+        some = self.spec.synthetic(_EXAMPLES, empty=empty)
+        for arrays in (some, [one[[0, 0]] for one in some]):
+            try:
+                if not self._is_finite(arrays) and expects_finite:
+                    return "returns NaN or infinity as a logit or gradient"
+            except ModelOptionsError as error:
+                return f"raises an error ({error.__cause__ or error})"
+        return None
+
+    def _is_finite(self, arrays: list[Any]) -> bool:
+        """Predict and train on a batch, and return whether all logits and gradients are finite."""
+        predicted = self._predicted(arrays)
+        self._reset(training=True)
+        tensors = self._tensors(arrays)
+        leaves = self.spec.leaves(tensors)
+        leaves += [one for one in self._module.parameters() if one.requires_grad]
+        with streaming_batch_norm(len(predicted)):
+            logits = self.spec.logits(self._module, tensors)
+        with self.spec.blamed("has no gradient"):
+            found = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
+        return all(one.to_dense().isfinite().all() for one in (predicted, logits, *found))
+
+    def _predicted(self, arrays: list[Any]) -> Any:
+        self._reset(training=False)
+        with self._torch.no_grad():
+            return self.spec.logits(self._module, self._tensors(arrays))
+
+    def _reset(self, *, training: bool) -> None:
+        self._module.train(training)
+        for name, values in self._initial.items():
+            self._module.get_buffer(name).detach().copy_(values)
+
+    def _tensors(self, arrays: list[Any]) -> list[Any]:
+        return [self._torch.tensor(one) for one in arrays]
+
+
+def _agree(first: Any, second: Any) -> bool:
+    one, other = first.numpy(force=True), second.numpy(force=True)
+    largest = np.abs(one[np.isfinite(one)]).max(initial=0)
+    return np.allclose(one, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)

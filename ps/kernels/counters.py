@@ -1,0 +1,243 @@
+"""Counter rows, which count an ID's outcomes exactly in windows of event time.
+
+Time is measured in ticks of two seconds, and tick 0 means never. Each window keeps two panes: the pane of the
+last event and the previous pane. A row has `width` 32-bit words, none of which, read as a float, is NaN or
+too large for a push:
+
+- the tick of the last event, and of the first event in each of the two panes
+- the last tick of each outcome, where outcome 0 means that the ID was seen
+- the item that the ID last acted on, in two 24-bit halves
+- the counts of both panes, by window and outcome
+- the order of the last action within its tick (ps.event_order)
+
+In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
+30-bit parts, lowest first (ps.statistics.parts_of). The sum is a signed 120-bit integer in units of 2^-40,
+enough for six billion values of 1e14.
+
+Events older than two panes of the longest (last) window are dropped. A row therefore depends only on its
+events, regardless of their order or which worker counted them, and rows can be added.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from trilith.base.arrays import I64, U32, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.ps.kernels.event_order import ORDER_WORDS, last_preceding, order_at, set_order
+from trilith.ps.kernels.intrinsics import load, store
+
+TICK_S = 2
+LAST, FIRST, TIMES = 0, 1, 3
+# Later times (after 2061) are clamped to this tick. As a float, a larger one would be too large for a push.
+MOST_TICK = 1_450_000_000
+_NONE = np.uint32(0)
+_ONE = np.uint32(1)
+# Counters saturate here, where their bits are still a float that a push accepts.
+MOST_COUNT = np.uint32(1 << 30)
+PART_BITS = 30
+# Sums are fixed-point numbers with this many fractional bits.
+FRACTION_BITS = 40
+# The number of parts in a count, and in a count and a sum together.
+COUNT_PARTS, PARTS = 2, 6
+_PART = (1 << PART_BITS) - 1
+
+
+class CounterLayout(NamedTuple):
+    """Word offsets within a counter row. `outcomes` includes "seen", `numbers` counts the summed columns, and
+    `pairs` is the words per pane. `order_at` is 0 if the last action is not recorded.
+    """
+
+    outcomes: int
+    windows: int
+    numbers: int
+    pairs: int
+    mark_at: int
+    counts_at: int
+    order_at: int
+    width: int
+
+
+def counter_layout(
+    outcomes: int, windows: int, numbers: int = 0, *, has_marks: bool = False
+) -> CounterLayout:
+    """Return the counter row layout for the given numbers of outcomes, windows and numeric columns."""
+    mark_at = TIMES + outcomes
+    counts_at = mark_at + 2
+    pairs = outcomes + PARTS * numbers
+    end = counts_at + 2 * pairs * windows
+    order, width = (end, end + ORDER_WORDS) if has_marks else (0, end)
+    return CounterLayout(outcomes, windows, numbers, pairs, mark_at, counts_at, order, width)
+
+
+@inlined
+def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
+    """Return how many panes tick `before` lies behind `tick`. Tick 0 (never) counts as two panes behind."""
+    if tick == before:
+        return np.int64(0)
+    if before == 0:
+        return np.int64(2)
+    # 32-bit division takes half as long as 64-bit division.
+    return np.int64(np.uint32(tick - 1) // np.uint32(pane)) - np.int64(
+        np.uint32(before - 1) // np.uint32(pane)
+    )
+
+
+@inlined
+def mark_of(words: U32, at: Int, layout: CounterLayout) -> Int:
+    """Return the 48-bit item that the ID last acted on, or 0 if there is none."""
+    low = np.int64(load(words, at + layout.mark_at))
+    return np.int64(load(words, at + layout.mark_at + 1)) << 24 | low
+
+
+@inlined
+def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: CounterLayout) -> None:
+    """Record the item that the ID last acted on, and the order of that action."""
+    if layout.order_at > 0:
+        store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
+        store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
+        set_order(words, at + layout.order_at, order)
+
+
+@inlined
+def is_later(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
+    """Return whether a new action follows the last known one. Pushes arrive in stream order, so on a tie it does."""
+    return bool(tick > last_tick or (tick == last_tick and last_preceding(order) >= last_order))
+
+
+@inlined
+def reach(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> None:
+    """Advance a counter row to `tick` if that is after its last event. panes: int64[windows], in ticks."""
+    last = np.int64(load(words, at + LAST))
+    if tick <= last:
+        return
+    store(words, at + LAST, np.uint32(tick))
+    if last == 0:
+        return
+    for window in range(layout.windows):
+        behind = panes_behind(tick, last, panes[window])
+        if behind > 0:
+            begin = at + layout.counts_at + 2 * window * layout.pairs
+            for i in range(begin, begin + 2 * layout.pairs, 2):
+                store(words, i + 1, load(words, i) if behind == 1 else _NONE)
+                store(words, i, _NONE)
+    longest = panes[layout.windows - 1]
+    behind = panes_behind(tick, last, longest)
+    if behind > 0:
+        store(words, at + FIRST + 1, load(words, at + FIRST) if behind == 1 else _NONE)
+        store(words, at + FIRST, _NONE)
+        for i in range(at + TIMES, at + TIMES + layout.outcomes):
+            if panes_behind(tick, np.int64(load(words, i)), longest) > 1:
+                store(words, i, _NONE)
+                if i == at + TIMES + 1:
+                    _set_mark(words, at, 0, 0, layout)
+
+
+@inlined
+def count(words: U32, at: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64) -> None:
+    """Count an outcome at `tick`. The row must already be advanced to that tick by reach()."""
+    last = np.int64(load(words, at + LAST))
+    for window in range(layout.windows):
+        behind = panes_behind(last, tick, panes[window])
+        if behind <= 1:
+            i = at + layout.counts_at + 2 * (window * layout.pairs + outcome) + behind
+            store(words, i, np.uint32(min(load(words, i) + _ONE, MOST_COUNT)))
+    behind = panes_behind(last, tick, panes[layout.windows - 1])
+    if behind <= 1:
+        _record_first(words, at + FIRST + behind, tick)
+        i = at + TIMES + outcome
+        store(words, i, np.uint32(max(np.int64(load(words, i)), tick)))
+
+
+@inlined
+def add_number(
+    words: U32,
+    at: Int,
+    tick: Int,
+    column: Int,
+    parts: U32,
+    i: Int,
+    layout: CounterLayout,
+    panes: I64,
+) -> None:
+    """Add a column's value, stored from parts[i] on, at `tick`. Call reach() first."""
+    last = np.int64(load(words, at + LAST))
+    for window in range(layout.windows):
+        behind = panes_behind(last, tick, panes[window])
+        if behind <= 1:
+            pair = window * layout.pairs + layout.outcomes + PARTS * column
+            _add_parts(words, at + layout.counts_at + 2 * pair + behind, parts, i, 1)
+
+
+@inlined
+def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
+    """Add a multi-part count and sum from `more` (start j, stride `step`) to `words` (start i, stride 2)."""
+    carry = np.int64(0)
+    for part in range(PARTS):
+        if part == COUNT_PARTS:
+            carry = np.int64(0)
+        found = carry + np.int64(load(words, i + 2 * part)) + np.int64(load(more, j + step * part))
+        store(words, i + 2 * part, np.uint32(found & _PART))
+        carry = found >> PART_BITS
+
+
+@inlined
+def _record_first(words: U32, i: Int, tick: Int) -> None:
+    """Store `tick` in words[i] if that word is unset or holds a later tick."""
+    first = np.int64(load(words, i))
+    if tick > 0 and (first == 0 or tick < first):
+        store(words, i, np.uint32(tick))
+
+
+@inlined
+def record_last_action(
+    words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: CounterLayout, panes: I64
+) -> None:
+    """Record the item acted on at `tick`. Call this after reach() and before count()."""
+    last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
+    if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
+        if is_later(tick, order, before, order_at(words, at + layout.order_at)):
+            _set_mark(words, at, mark, order, layout)
+
+
+@called_with()
+@called_with(read_only="more")
+@kernel
+def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> None:
+    """Add the counter rows in `more` to `rows` in place. Both are uint32[n * width]."""
+    for at in range(0, rows.shape[0], layout.width):
+        last = np.int64(load(more, at + LAST))
+        if last == 0:
+            continue
+        reach(rows, at, last, layout, panes)
+        reached, longest = np.int64(load(rows, at + LAST)), panes[layout.windows - 1]
+        if layout.outcomes > 1 and layout.order_at > 0:
+            acted = np.int64(load(more, at + TIMES + 1))
+            if acted > 0:
+                order = order_at(more, at + layout.order_at)
+                record_last_action(rows, at, acted, order, mark_of(more, at, layout), layout, panes)
+        for i in range(at + TIMES, at + TIMES + layout.outcomes):
+            if panes_behind(reached, np.int64(load(more, i)), longest) <= 1:
+                store(rows, i, max(load(rows, i), load(more, i)))
+        behind = panes_behind(reached, last, longest)
+        for pane in range(2):
+            if behind + pane <= 1:
+                _record_first(
+                    rows, at + FIRST + behind + pane, np.int64(load(more, at + FIRST + pane))
+                )
+        for window in range(layout.windows):
+            behind = panes_behind(reached, last, panes[window])
+            begin = at + layout.counts_at + 2 * window * layout.pairs
+            end = begin + 2 * layout.outcomes
+            for i in range(begin, end, 2):
+                for pane in range(2):
+                    if behind + pane <= 1:
+                        into = i + behind + pane
+                        found = load(rows, into) + load(more, i + pane)
+                        store(rows, into, np.uint32(min(found, MOST_COUNT)))
+            for i in range(end, begin + 2 * layout.pairs, 2 * PARTS):
+                for pane in range(2):
+                    if behind + pane <= 1:
+                        _add_parts(rows, i + behind + pane, more, i + pane, 2)

@@ -1,0 +1,39 @@
+"""Initialize optimizer state for rows that already have weights, such as after an optimizer change."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ps.initializers import Initializer
+from trilith.ps.kernels.dense import init_variable
+from trilith.ps.optimizers.ftrl import FtrlProximal
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.ps.optimizers.spec import Optimizer
+
+
+def initial_state(optimizer: Optimizer, weights: F32) -> F32:
+    """Return the initial optimizer state, float32[n, state_width], for weights, float32[n, width].
+
+    This matches ps.kernels.optimize.init_state. FTRL derives weights from its state, so that is centered on
+    them.
+    """
+    width = weights.shape[1]
+    words = np.empty(width + optimizer.state_width(width), np.float32)
+    init_variable(
+        np.int64(Initializer().code),
+        np.int64(optimizer.kind),
+        words,
+        np.int64(width),
+        optimizer.hyper(),
+        np.float32(0.0),
+        np.uint64(0),
+        np.uint64(0),
+    )
+    state: F32 = np.tile(words[width:], (len(weights), 1))
+    if isinstance(optimizer, FtrlProximal):
+        state[:, :width] = weights * -np.float32(optimizer.beta / optimizer.alpha)
+    return state

@@ -1,0 +1,367 @@
+"""Compact and prune a checkpoint store in the background, one operation at a time."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import CorruptFileError, FencedError, StoreError, StoreUnavailableError
+from trilith.base.priority import run_behind_training
+from trilith.ps.store.age import CheckpointAges
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compaction import compact
+from trilith.ps.store.names import cursor_of, manifest_name
+from trilith.ps.store.retention import prune
+from trilith.ps.store.settings import CompactSection, KeepSection
+from trilith.ps.store.tasks import StoreTask, run_in_place
+from trilith.ps.stream import oldest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest, ShardChain
+    from trilith.ps.store.retention import PrunePlan
+    from trilith.ps.store.tasks import OnWritten, RunTasks
+    from trilith.ps.store.writer import StoreWriter
+    from trilith.ps.stream import Positions
+
+
+class StoreUsage:
+    """A store's checkpoint count and size, measured by listing and updated incrementally in between.
+
+    add() and the properties are thread-safe, but only one thread at a time may call count().
+    """
+
+    def __init__(self) -> None:
+        self._changing = threading.Lock()
+        self._checkpoints: set[Cursor] = set()
+        self._bytes = 0
+        # Checkpoints added since the last count began. Its listing may or may not include them.
+        self._since: dict[Cursor, int] = {}
+        # Bytes of blocks that the last count found before their checkpoint was added.
+        self._early: dict[Cursor, int] = {}
+
+    @property
+    def checkpoints(self) -> int:
+        return len(self._checkpoints)
+
+    @property
+    def bytes(self) -> int:
+        """The approximate size of all files. New manifests are included at the next count."""
+        return self._bytes
+
+    def add(self, at: Cursor, size: int) -> None:
+        """Record a new checkpoint whose blocks have `size` bytes."""
+        with self._changing:
+            if at not in self._checkpoints:
+                self._checkpoints.add(at)
+                self._bytes += max(size - self._early.pop(at, 0), 0)
+            self._since[at] = size
+
+    def add_bytes(self, size: int) -> None:
+        """Record files that no checkpoint references yet."""
+        with self._changing:
+            self._bytes += size
+
+    def count(self, location: Location) -> None:
+        """Recount by listing the store. After StoreUnavailableError, the numbers are unchanged."""
+        with self._changing:
+            self._since.clear()
+        files = location.list()
+        checkpoints: set[Cursor] = set()
+        listed: Counter[Cursor] = Counter()
+        for info in files:
+            at = cursor_of(info.name)
+            if at is not None:
+                listed[at] += info.size
+                if info.name == manifest_name(at):
+                    checkpoints.add(at)
+        with self._changing:
+            late = {at: size for at, size in self._since.items() if at not in checkpoints}
+            self._checkpoints = checkpoints | late.keys()
+            # A checkpoint's blocks appear before its manifest.
+            lacking = sum(max(size - listed[at], 0) for at, size in late.items())
+            self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
+            self._bytes = sum(info.size for info in files) + lacking
+
+
+logger = logging.getLogger(__name__)
+
+# How long paused() waits for a running operation. This is shorter than an admin call's deadline.
+PAUSE_TIMEOUT_S = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class MaintenancePolicy:
+    """The settings for background compaction and pruning.
+
+    compact_least_bytes: The minimum size of blocks for compacting by share. prune_checkpoints: The interval.
+    in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
+    retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
+    """
+
+    keep: KeepSection = field(default_factory=KeepSection)
+    compact_after: CompactSection = field(default_factory=CompactSection)
+    compact_least_bytes: int = 16 << 20
+    in_place_bytes: int = 256 << 20
+    prune_checkpoints: int = 30
+    retry_first_s: float = 1.0
+    retry_max_s: float = 60.0
+
+
+class Maintenance:
+    """A background thread that compacts and prunes a store when due. Other threads can also trigger either.
+
+    Failures are retried with exponential backoff, and each kind is logged once.
+    stored: The store's usage. compacting: Whether bases are being written.
+    restored: A checkpoint to keep until the writer commits. writing_since: This process's first generation.
+    """
+
+    def __init__(
+        self,
+        location: Location,
+        writer: StoreWriter,
+        policy: MaintenancePolicy,
+        *,
+        clock: Clock,
+        restored: Cursor | None = None,
+        writing_since: int | None = None,
+        on_kept: Callable[[Positions], None] | None = None,
+        run_tasks: RunTasks = run_in_place,
+    ) -> None:
+        """Create the thread without starting it. `run_tasks` runs large compactions.
+
+        on_kept: Called at the start and after each pruning, with the oldest positions of any kept checkpoint.
+        """
+        self._location = location
+        self._writer = writer
+        self._policy = policy
+        self._on_kept = on_kept
+        self._run_tasks = run_tasks
+        self._clock = clock
+        self._restored = restored
+        self._writing_since = writing_since
+        self._catalog = CheckpointCatalog(location)
+        self._ages = CheckpointAges(clock)
+        self._is_doubt_reported = False
+        self._stop = threading.Event()
+        self._due = threading.Event()
+        self._lock = threading.Lock()
+        self._last: Manifest | None = None
+        self._checkpoints_since_prune = 0
+        self._bytes_since_base = 0
+        self._base_bytes = 0
+        self._errors: dict[str, str] = {}
+        self._reported: set[tuple[str, str]] = set()
+        self._failures_in_a_row = 0
+        self.compacting = False
+        self.stored = StoreUsage()
+        self._thread = threading.Thread(target=self._run, name="compact", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    @property
+    def error(self) -> str | None:
+        """The current compaction or pruning errors, or None."""
+        return "; ".join(list(self._errors.values())) or None
+
+    def record(self, manifest: Manifest) -> None:
+        """Record a new checkpoint without blocking. The committing thread calls this."""
+        self._last = manifest
+        if self._policy.keep.age_s is not None:
+            self._ages.record(manifest)
+        self._bytes_since_base += manifest.bytes_written
+        self._checkpoints_since_prune += 1
+        self.stored.add(manifest.at, manifest.bytes_written)
+        if self._is_compaction_due(manifest) or self._is_pruning_due():
+            self._due.set()
+
+    @contextmanager
+    def paused(self, timeout_s: float = PAUSE_TIMEOUT_S) -> Iterator[None]:
+        """Suspend compaction and pruning within a context, after waiting for a running operation.
+
+        Raises StoreUnavailableError if the wait exceeds timeout_s.
+        """
+        if not self._lock.acquire(timeout=timeout_s):
+            raise StoreUnavailableError(
+                f"store {self._location.url}: the running compaction or pruning did not finish within "
+                f"{timeout_s:g} s; try again later"
+            )
+        try:
+            yield
+        finally:
+            self._lock.release()
+
+    def compact_now(self) -> None:
+        """Compact the newest checkpoint in the caller's thread. Raises StoreError."""
+        with self.paused():
+            self._compact()
+
+    def prune_now(self, *, dry_run: bool) -> PrunePlan:
+        """Prune in the caller's thread, or only plan it with dry_run. Raises StoreError."""
+        if dry_run:
+            return self._prune(CheckpointCatalog(self._location), dry_run=True)
+        with self.paused():
+            return self._prune(self._catalog)
+
+    def close(self, timeout_s: float) -> None:
+        """Stop after the running operation. A thread that hangs is abandoned after timeout_s."""
+        self._stop.set()
+        self._due.set()
+        if self._thread.is_alive():
+            self._thread.join(timeout_s)
+
+    def _is_compaction_due(self, manifest: Manifest) -> bool:
+        policy = self._policy
+        heavy = max(policy.compact_least_bytes, policy.compact_after.share * self._base_bytes)
+        blocks = max(len(chain.blocks) for chain in manifest.shards)
+        return blocks >= policy.compact_after.blocks or self._bytes_since_base >= heavy
+
+    def _is_pruning_due(self) -> bool:
+        return self._checkpoints_since_prune >= self._policy.prune_checkpoints
+
+    def _run(self) -> None:
+        run_behind_training()
+        self._attempt("counting", self._count)
+        while not self._stop.is_set():
+            if not self._errors:
+                self._failures_in_a_row = 0
+                self._due.wait()
+            else:
+                self._failures_in_a_row += 1
+                self._stop.wait(self._delay_s())
+            if self._stop.is_set():
+                return
+            self._due.clear()
+            try:
+                self._keep_up()
+            except FencedError as error:
+                self._errors["upkeep"] = str(error)
+                return
+
+    def _keep_up(self) -> None:
+        """Run the operations that are due, and retry those that failed. Raises FencedError."""
+        if "counting" in self._errors:
+            self._attempt("counting", self._count)
+        manifest = self._last
+        if manifest is None:
+            return
+        compacted = False
+        if self._is_compaction_due(manifest):
+            compacted = self._attempt("compaction", self._compact)
+        else:
+            self._errors.pop("compaction", None)
+        if compacted or self._is_pruning_due() or "pruning" in self._errors:
+            self._attempt("pruning", lambda: self._prune(self._catalog))
+
+    def _attempt(self, what: str, do: Callable[[], object]) -> bool:
+        """Run one operation and return whether it succeeded. A failure only leaves extra files."""
+        try:
+            with self._lock:
+                do()
+        except FencedError:
+            raise
+        except (StoreError, CorruptFileError) as error:
+            self._record_failure(what, error)
+            return False
+        except Exception as error:  # noqa: BLE001  # logged and retried
+            self._record_failure(what, error, exc_info=True)
+            return False
+        if self._errors.pop(what, None) is not None:
+            logger.info("%s works again", what)
+            self._reported = {reported for reported in self._reported if reported[0] != what}
+        return True
+
+    def _record_failure(self, what: str, error: Exception, *, exc_info: bool = False) -> None:
+        kind = type(error).__name__
+        text = f"{what} failed: {kind}: {error}" if exc_info else f"{what} failed: {error}"
+        if (what, kind) not in self._reported:
+            self._reported.add((what, kind))
+            logger.warning("%s; it will be retried", text, exc_info=exc_info)
+        self._errors[what] = text  # set last, so that the error is already in the log
+
+    def _delay_s(self) -> float:
+        doublings = min(self._failures_in_a_row - 1, 20)
+        return float(min(self._policy.retry_max_s, self._policy.retry_first_s * 2**doublings))
+
+    def _count(self) -> None:
+        self.stored.count(self._location)
+        self._report_kept()
+
+    def _compact(self) -> None:
+        """Replace long chains with new base snapshots.
+
+        1. Take the chains of the newest checkpoint.
+        2. Write one base per shard, atomically.
+        3. Start future manifests from the new bases. Existing manifests do not change.
+        """
+        chains = [chain for chain in self._writer.chains if chain.blocks]  # 1
+        memory_bytes = self._policy.compact_after.memory_bytes
+        since_base = self._bytes_since_base
+        tasks = [
+            StoreTask("compacting", chain.shard, partial(_compact_chain, chain, memory_bytes))
+            for chain in chains
+        ]
+        # The size of the bases is unknown until this process has written some.
+        about_bytes = self._base_bytes + since_base if self._base_bytes else self.stored.bytes
+        run = run_in_place if about_bytes < self._policy.in_place_bytes else self._run_tasks
+        self.compacting = True
+        try:
+            sizes = run(self._location, tasks)  # 2
+        finally:
+            self.compacting = False
+        self._writer.adopt_bases({chain.shard: chain.cursor for chain in chains})  # 3
+        self.stored.add_bytes(sum(sizes))
+        self._base_bytes = sum(sizes)
+        self._bytes_since_base -= since_base
+
+    def _prune(self, catalog: CheckpointCatalog, *, dry_run: bool = False) -> PrunePlan:
+        if not dry_run:
+            # A fenced writer does not know what its successor needs.
+            self._writer.check()
+            self._checkpoints_since_prune = 0
+        restored = self._restored if self._last is None else None
+        found = prune(
+            catalog,
+            self._policy.keep,
+            now_us=self._clock.now_us(),
+            pinned=() if restored is None else (restored,),
+            chains=self._writer.chains,
+            writing_since=self._writing_since,
+            ages=self._ages,
+            dry_run=dry_run,
+        )
+        self._report_of_doubt(found.doubtful)
+        if not dry_run:
+            self.stored.count(self._location)
+            self._report_kept()
+        return found
+
+    def _report_kept(self) -> None:
+        if self._on_kept is not None:
+            self._on_kept(oldest(self._catalog.positions()))
+
+    def _report_of_doubt(self, doubtful: int) -> None:
+        """Warn once that checkpoint ages are uncertain, and again only after they were certain."""
+        if doubtful and not self._is_doubt_reported:
+            logger.warning(
+                "store %s: keeping %d checkpoint(s) that appear older than store.keep.age, because the "
+                "clock was changed or the job was stopped. They will be deleted once their age is "
+                "certain. The count and size limits still apply",
+                self._location.url,
+                doubtful,
+            )
+        self._is_doubt_reported = doubtful > 0
+
+
+def _compact_chain(chain: ShardChain, memory_bytes: int, location: Location, _: OnWritten) -> int:
+    return compact(location, chain, memory_bytes=memory_bytes)

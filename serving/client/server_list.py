@@ -1,0 +1,134 @@
+"""The roster, which is the changing list of servers that a client can send requests to."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from itertools import count
+from typing import TYPE_CHECKING
+
+from trilith.serving.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.serving.client.upstream import Upstream
+
+logger = logging.getLogger(__name__)
+
+
+class ServerList:
+    """A thread-safe round-robin list of servers that prefers healthy ones.
+
+    targets: One or more host:port addresses (a list or comma-separated), or a function that returns them,
+        which a background thread calls every refresh_s and on refresh().
+    connect: Creates a target's Upstream. Raises ConfigError if the list of targets is empty.
+    """
+
+    def __init__(
+        self,
+        targets: str | Sequence[str] | Callable[[], Sequence[str]],
+        connect: Callable[[str], Upstream],
+        refresh_s: float,
+    ) -> None:
+        self._connect = connect
+        self._refresh_s = refresh_s
+        self._turn = count()
+        self._changed = threading.Condition()
+        self._requested = 0
+        self._responded = 0
+        self._closed = False
+        self._servers: tuple[Upstream, ...] = ()
+        self._source: Callable[[], Sequence[str]] | None = None
+        self.fault: str | None = None
+        if callable(targets):
+            self._source = targets
+            threading.Thread(target=self._run, name="predict-targets", daemon=True).start()
+            return
+        listed = targets.split(",") if isinstance(targets, str) else targets
+        fixed = tuple(target.strip() for target in listed if target.strip())
+        if not fixed:
+            raise ConfigError("no servers were given; specify the host:port of at least one server")
+        self._install(fixed)
+
+    def in_turn(self) -> Iterator[Upstream]:
+        """Yield every server once, healthy ones first, rotating the starting point on each call."""
+        servers, turn = self._servers, next(self._turn)
+        good = [server for server in servers if server.is_good()]
+        yield from _rotated(good, turn)
+        if len(good) < len(servers):
+            yield from _rotated([server for server in servers if server not in good], turn)
+
+    def __len__(self) -> int:
+        return len(self._servers)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the list may be stale because the last refresh failed."""
+        return self.fault is not None and len(self._servers) > 0
+
+    def refresh(self, timeout_s: float) -> None:
+        """Refresh the list of targets now, waiting up to timeout_s."""
+        if self._source is None:
+            return
+        with self._changed:
+            # A refresh that is already in flight may be outdated.
+            wanted = self._requested + 1
+            self._requested = wanted
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._responded >= wanted or self._closed, timeout_s)
+
+    def close(self) -> None:
+        """Close all connections. Requests in flight fail."""
+        with self._changed:
+            self._closed = True
+            servers, self._servers = self._servers, ()
+            self._changed.notify_all()
+        for server in servers:
+            server.close()
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                if self._closed:
+                    return
+                requested = self._requested
+            self._request()
+            with self._changed:
+                self._responded = requested
+                self._changed.notify_all()
+                self._changed.wait_for(
+                    lambda: self._closed or self._requested > self._responded, self._refresh_s
+                )
+
+    def _request(self) -> None:
+        assert self._source is not None  # noqa: S101  # the thread runs only with a source
+        try:
+            targets = tuple(self._source())
+        except Exception as error:  # noqa: BLE001  # the caller's code; the known servers stay
+            if self.fault is None:
+                logger.warning("cannot get the list of servers; will retry: %s", error)
+            self.fault = f"{type(error).__name__}: {error}"
+            return
+        self.fault = None
+        # An empty list probably means that the job is restarting, so keep the known servers.
+        if targets:
+            self._install(targets)
+
+    def _install(self, targets: Sequence[str]) -> None:
+        with self._changed:
+            if self._closed:
+                return
+            known = {server.target: server for server in self._servers}
+            if set(known) == set(targets):
+                return
+            wanted = tuple(dict.fromkeys(targets))
+            self._servers = tuple(known.get(t) or self._connect(t) for t in wanted)
+        for target, server in known.items():
+            if target not in wanted:
+                server.retire()
+
+
+def _rotated(servers: Sequence[Upstream], turn: int) -> Iterator[Upstream]:
+    for i in range(len(servers)):
+        yield servers[(turn + i) % len(servers)]

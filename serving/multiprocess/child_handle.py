@@ -1,0 +1,51 @@
+"""The parent's handle on one of a replica's request-serving processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from trilith.base.process_channel import MOST_FILES, Parcel, ProcessChannel
+from trilith.serving.multiprocess.process_messages import SharedSegments
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.serving.replica.shard_set import ShardSet
+
+
+@dataclass(slots=True)
+class ServingProcess:
+    """A request-serving process. known: The shared-memory segments it has received. told: The shard set last
+    sent to it. heard_s: The stopwatch time of its last message, or None while one is being handled.
+    """
+
+    pid: int
+    channel: ProcessChannel
+    known: set[int] = field(default_factory=set)
+    reported: ShardSet | None = None
+    is_serving: bool = False
+    heard_s: float | None = None
+
+    def give(self, newest: ShardSet, parcel: Parcel, files: Mapping[int, int]) -> bool:
+        """Send a shard set and its new memory segments. Return False if it would block. Raises OSError."""
+        new = [number for number in files if number not in self.known]
+        for start in range(0, len(new), MOST_FILES):
+            numbers = new[start : start + MOST_FILES]
+            opened = [files[one] for one in numbers]
+            if not self.channel.send(SharedSegments(numbers), opened, wait=False):
+                return False
+            self.known.update(numbers)
+        if not self.channel.send(parcel, wait=False):
+            return False
+        self.known &= files.keys()
+        self.reported = newest
+        return True
+
+    def kill(self) -> None:
+        """Kill the process, unless it has already exited."""
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, signal.SIGKILL)

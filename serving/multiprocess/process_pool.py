@@ -1,0 +1,401 @@
+"""A multi-process Predict server: this process maintains the rows, and its children serve one port.
+
+All processes map the same memory, so the rows are stored once. A child that dies or hangs is replaced. If
+this process dies, the children keep serving until a successor takes over (docs/adr/0055).
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import SpecError
+from trilith.base.process_channel import Parcel, ProcessChannel
+from trilith.base.rpc.addresses import join_host_port
+from trilith.base.rpc.listening import PortUnavailableError
+from trilith.base.rpc.tls import server_credentials
+from trilith.base.stopwatch import Stopwatch
+from trilith.serving.errors import ServerStartError
+from trilith.serving.multiprocess.child import ServingProcessSpec
+from trilith.serving.multiprocess.child_handle import ServingProcess
+from trilith.serving.multiprocess.fork_client import ForkClient
+from trilith.serving.multiprocess.merged_metrics import MergedMetrics
+from trilith.serving.multiprocess.process_messages import (
+    Begun,
+    ImpressionBatch,
+    MetricsReport,
+    ServedSet,
+    Serving,
+    StartFailed,
+    Stop,
+    Stopped,
+    Withdraw,
+    Written,
+)
+from trilith.serving.multiprocess.shared_model import shared
+from trilith.serving.multiprocess.shared_port import SharedPort
+from trilith.serving.replica.follower import RetryDelays
+from trilith.serving.replica.row_store import shared_stores
+from trilith.serving.server.metrics import ServingMetrics, serve_metrics
+
+if TYPE_CHECKING:
+    from trilith.base.clock import Clock
+    from trilith.base.rpc.web_server import WebServer
+    from trilith.serving.config import ServingConfig
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.shard_set import ShardSet
+    from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.server.request_counts import RequestCounts
+
+logger = logging.getLogger(__name__)
+
+# How long orphaned processes keep serving if no successor appears.
+ORPHANED_S = 60.0
+# A process that lived this long started successfully, so it is replaced without backoff.
+_LASTING_S = 5.0
+_DELAYS = RetryDelays()
+# The delay before retrying to send the newest model to a process that reads too slowly.
+_SLOW_S = 0.05
+# Startup can take a minute if the model's kernels are not compiled yet.
+_START_S = 300.0
+# Each process sends metrics every second. One that is silent for _HUNG_S is hung but still gets connections.
+_PULSE_S, _HUNG_S = 1.0, 5.0
+# The time allowed for shutdown beyond the requests' grace period.
+_END_S = 2.0
+
+
+@dataclass(slots=True)
+class _Instance:
+    """The slot for one request-serving process. `process` is None before it starts and after it stops.
+
+    has_begun: A process has started here before. has_finished: The last one finished all its requests.
+    """
+
+    number: int
+    process: ServingProcess | None = None
+    has_begun: bool = False
+    has_finished: bool = False
+
+
+class MultiprocessServer:
+    """A PredictServer equivalent that serves from config.processes processes over shared-memory rows.
+
+    Start and stop it from a single thread.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        clock: Clock,
+        config: ServingConfig,
+        impressions: ImpressionSink | None = None,
+        *,
+        orphaned_s: float = ORPHANED_S,
+    ) -> None:
+        """Create the server. See PredictServer for `impressions`, and ServingProcessSpec for `orphaned_s`."""
+        if not shared_stores(predictor.replica.stores):
+            raise ValueError(
+                "serving from several processes requires the replica's rows to be in shared memory"
+            )
+        self.config = config
+        self.metrics = ServingMetrics(predictor.replica)
+        self._merged = MergedMetrics(self.metrics.registry)
+        self._predictor = predictor
+        self._clock = clock
+        self._impressions = impressions
+        self._orphaned_s = orphaned_s
+        self._port: SharedPort | None = None
+        self._http_port: SharedPort | None = None
+        self._fork_server: ForkClient | None = None
+        self._page: WebServer | None = None
+        self._instances = [_Instance(number) for number in range(config.processes)]
+        self._threads: list[threading.Thread] = []
+        self._changed = threading.Condition()
+        self._newest: ShardSet | None = None
+        self._fault: str | None = None
+        self._stopping = False
+        self._attention_s = 0.0
+
+    @property
+    def port(self) -> int:
+        """The gRPC port that the processes share. Raises ServerStartError before start()."""
+        if self._port is None:
+            raise ServerStartError("the server was not started; call start() first")
+        return self._port.port
+
+    @property
+    def target(self) -> str:
+        """The host:port address for a client on this machine."""
+        return join_host_port(self.config.host, self.port)
+
+    @property
+    def http_port(self) -> int | None:
+        """The HTTP port, or None if HTTP is disabled or the server has not started."""
+        return None if self._http_port is None else self._http_port.port
+
+    @property
+    def metrics_port(self) -> int | None:
+        """The port of the metrics endpoint, or None if it is disabled."""
+        return None if self._page is None else self._page.port
+
+    @property
+    def pids(self) -> list[int]:
+        """The process IDs of the running request-serving processes."""
+        with self._changed:
+            return [instance.process.pid for instance in self._instances if instance.process]
+
+    @property
+    def fork_server_pid(self) -> int | None:
+        return None if self._fork_server is None else self._fork_server.pid
+
+    @property
+    def serving(self) -> int:
+        with self._changed:
+            return sum(
+                instance.process.is_serving for instance in self._instances if instance.process
+            )
+
+    def requests(self) -> RequestCounts:
+        """Return the Predict request counts of all processes, as of about a second ago."""
+        return self._merged.requests()
+
+    def start(self) -> None:
+        """Start the processes, which listen as soon as there is a model. Raises ServerStartError."""
+        config = self.config
+        try:
+            if config.tls is not None:
+                server_credentials(config.tls)
+            self._port = SharedPort(config.host, config.port)
+            if config.http_port is not None:
+                self._http_port = SharedPort(config.http_host, config.http_port)
+            if config.metrics_port is not None:
+                self._page = serve_metrics(
+                    config.metrics_host, config.metrics_port, self._merged.registry
+                )
+            self._fork_server = ForkClient(self._spec(self._port.port))
+            atexit.register(self.stop, 0.0)
+            self._begin(self._report)
+            self._begin(self._end_hung)
+            self._predictor.replica.when_changed(self._record)
+            for instance in self._instances:
+                self._begin(self._keep, instance)
+            with self._changed:
+                are_there = self._changed.wait_for(
+                    lambda: self._fault or all(instance.has_begun for instance in self._instances),
+                    _START_S,
+                )
+                if self._fault or not are_there:
+                    raise ServerStartError(
+                        self._fault or "timed out waiting for the serving processes to start"
+                    )
+        except (PortUnavailableError, SpecError) as error:
+            raise ServerStartError(str(error)) from error
+
+    def withdraw(self) -> None:
+        """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
+        self._order(Withdraw())
+
+    def stop(self, grace_s: float | None = None) -> bool:
+        """Reject new requests, drain those in flight and stop all processes. Safe to call again.
+
+        Returns whether all requests finished within `grace_s`, which defaults to the configured value.
+        """
+        grace_s = self.config.grace_s if grace_s is None else grace_s
+        with self._changed:
+            self._stopping = True
+            self._changed.notify_all()
+        self._order(Stop(grace_s))
+        until_s = self._clock.monotonic_s() + grace_s + _END_S
+        with self._changed:
+            self._changed.wait_for(
+                lambda: not any(instance.process for instance in self._instances),
+                until_s - self._clock.monotonic_s(),
+            )
+            for instance in self._instances:
+                if instance.process is not None:
+                    instance.process.kill()
+        if self._fork_server is not None:
+            self._fork_server.stop()
+        for thread in self._threads:
+            thread.join(_END_S)
+        if self._page is not None:
+            self._page.close()
+            self._page = None
+        for port in (self._port, self._http_port):
+            if port is not None:
+                port.release()
+        atexit.unregister(self.stop)
+        return all(instance.has_finished for instance in self._instances)
+
+    def _spec(self, port: int) -> ServingProcessSpec:
+        predictor, replica = self._predictor, self._predictor.replica
+        return ServingProcessSpec(
+            features=predictor.spec,
+            make_model=predictor.make_model,
+            name=predictor.name,
+            model=replica.model,
+            tables=shared_stores(replica.stores),
+            config=replace(
+                self.config,
+                port=port,
+                http_port=self.http_port,
+                metrics_port=None,
+                processes=1,
+                shares_port=True,
+            ),
+            impressions=None if self._impressions is None else self._impressions.settings,
+            orphaned_s=self._orphaned_s,
+        )
+
+    def _begin(self, work: object, *args: object) -> None:
+        thread = threading.Thread(target=work, args=args, name="answering", daemon=True)  # type: ignore[arg-type]
+        self._threads.append(thread)
+        thread.start()
+
+    # Each process slot has its own supervising thread.
+
+    def _keep(self, instance: _Instance) -> None:
+        """Keep a process running in one slot until shutdown."""
+        failures = 0
+        while True:
+            begun_s = self._clock.monotonic_s()
+            try:
+                self._attend(instance)
+            except (ServerStartError, OSError) as error:
+                self._record_fault(str(error))
+            if self._stopping:
+                return
+            lasted_s = self._clock.monotonic_s() - begun_s
+            failures = 0 if lasted_s >= _LASTING_S else failures + 1
+            logger.warning("a serving process of %s exited; starting a replacement", self.target)
+            with self._changed:
+                wait_s = _DELAYS.after(failures) if failures > 1 else 0.0
+                self._changed.wait_for(lambda: self._stopping, wait_s)
+
+    def _attend(self, instance: _Instance) -> None:
+        """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
+        assert self._fork_server is not None  # noqa: S101  # start() has made it
+        channel, theirs = ProcessChannel.pair()
+        with theirs:
+            process = ServingProcess(self._fork_server.fork(theirs), channel)
+        with self._changed:
+            instance.process = process
+            self._changed.notify_all()
+        try:
+            if self._stopping:
+                channel.send(Stop(0.0))
+            while True:
+                message = channel.receive()[0]
+                process.heard_s = None
+                self._hear(instance, process, message)
+                process.heard_s = self._attention_s
+        except EOFError:
+            pass
+        finally:
+            with self._changed:
+                instance.process = None
+                self._changed.notify_all()
+            self._merged.end(instance.number)
+            channel.end()
+
+    def _hear(self, instance: _Instance, process: ServingProcess, message: object) -> None:
+        match message:
+            case Begun():
+                with self._changed:
+                    instance.has_begun = True
+                    self._changed.notify_all()
+            case StartFailed(reason):
+                self._record_fault(reason)
+            case Serving():
+                process.is_serving = True
+                if self._port is not None and self.serving == len(self._instances):
+                    self._port.announce()
+            case MetricsReport(metrics):
+                self._merged.count(instance.number, metrics)
+            case ImpressionBatch(records):
+                error = None
+                try:
+                    if self._impressions is not None:
+                        self._impressions.append(records)
+                except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
+                    error = f"{type(rejected).__name__}: {rejected}"
+                process.channel.send(Written(error))
+            case Stopped(finished):
+                instance.has_finished = finished
+
+    def _end_hung(self) -> None:
+        """Kill serving processes that have gone silent. Their supervising threads start replacements."""
+        attention = Stopwatch(self._clock, _PULSE_S)
+        while True:
+            with self._changed:
+                if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 2):
+                    return
+                serving = [
+                    one
+                    for instance in self._instances
+                    if (one := instance.process) and one.is_serving
+                ]
+            self._attention_s = attention.look()
+            for process in serving:
+                heard_s = process.heard_s
+                if heard_s is not None and self._attention_s - heard_s >= _HUNG_S:
+                    logger.warning(
+                        "a serving process of %s is not responding; killing it", self.target
+                    )
+                    process.is_serving = False
+                    process.kill()
+
+    def _record_fault(self, reason: str) -> None:
+        with self._changed:
+            self._fault = reason
+            self._changed.notify_all()
+        if self._newest is not None and not self._stopping:
+            logger.warning("cannot start a serving process: %s", reason)
+
+    # Forwarding the served model from the replica to all processes.
+
+    def _record(self, shards: ShardSet) -> None:
+        with self._changed:
+            self._newest = shards
+            self._changed.notify_all()
+
+    def _behind(self) -> list[ServingProcess]:
+        """Return the processes that do not have the newest shard set."""
+        running = [instance.process for instance in self._instances if instance.process]
+        return [one for one in running if one.reported is not self._newest]
+
+    def _report(self) -> None:
+        """Send the newest shard set to every process, skipping sets that have already been replaced."""
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._stopping or self._behind())
+                if self._stopping:
+                    return
+                newest, behind = self._newest, self._behind()
+            assert newest is not None  # noqa: S101  # otherwise no process is behind
+            reported, files = shared(newest)
+            parcel = Parcel(ServedSet(reported))
+            is_slow = False
+            for process in behind:
+                try:
+                    is_slow |= not process.give(newest, parcel, files)
+                except OSError:
+                    process.reported = (
+                        newest  # the process is gone, which its supervising thread will notice
+                    )
+            if is_slow:
+                with self._changed:
+                    self._changed.wait_for(lambda: self._stopping, _SLOW_S)
+
+    def _order(self, message: object) -> None:
+        with self._changed:
+            channels = [
+                instance.process.channel for instance in self._instances if instance.process
+            ]
+        for channel in channels:
+            with suppress(OSError):
+                channel.send(message, wait=False)

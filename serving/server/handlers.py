@@ -1,0 +1,349 @@
+"""Transport-independent request handling for one model, with status codes and request metrics."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import uuid
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
+
+from trilith.base.rpc.undecodable import decoded
+from trilith.model.features.statistics import logged_statistic_columns
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.config import RecommendSettings
+from trilith.serving.errors import (
+    BadRequestError,
+    ExplainBusyError,
+    IncidentError,
+    ServingError,
+    TooLateError,
+    WrongModelError,
+)
+from trilith.serving.exploration.messages import explore_of
+from trilith.serving.predict.fast_path import FastPathReader, WireRequest
+from trilith.serving.predict.inputs import TYPES
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
+from trilith.serving.recommend.recommender import Recommender
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from prometheus_client import Counter
+
+    from trilith.base.clock import Clock
+    from trilith.serving.predict.inputs import InputField
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.server.caller import Caller
+    from trilith.serving.server.impressions import ImpressionLog
+    from trilith.serving.server.metrics import ServingMetrics
+
+    Turns = threading.Lock | threading.BoundedSemaphore
+
+logger = logging.getLogger(__name__)
+
+_Response = TypeVar("_Response")
+_Given = TypeVarTuple("_Given")
+
+# The longest time that a request without a deadline waits for the compute lock.
+_LONGEST_WAIT_S = 60.0
+# How long a request waits for the item catalog to load before the client must try another server.
+_LOADING_S = 0.25
+_LONGEST_LOAD_S = 600.0
+
+# The limit on running plus waiting explanations, each of which occupies a thread.
+MOST_EXPLANATIONS = 64
+
+
+class ModelHandlers:
+    """The thread-safe request handlers of one model. Failures raise ServingError with a status `code`.
+
+    never_waits: True if predictions run one at a time and never call other servers or user functions.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        metrics: ServingMetrics,
+        clock: Clock,
+        max_candidates: int,
+        max_ids: int | None = None,
+        parallel_predictions: int = 1,
+        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+        impressions: ImpressionLog | None = None,
+        turns: Turns | None = None,
+        recommend: RecommendSettings | None = None,
+    ) -> None:
+        """Create the handlers. new_id: Generates incident and request IDs. impressions: Logs shown items.
+        turns: A compute lock shared with the server's other models. recommend: Retrieval settings.
+        """
+        self._predictor = predictor
+        self._metrics = metrics
+        self._clock = clock
+        also = frozenset(logged_statistic_columns(predictor.spec.statistics))
+        self._rules = QueryRules(predictor.fields, max_candidates, max_ids, also)
+        self._direct = (
+            FastPathReader(predictor.spec, max_candidates, max_ids)
+            if FastPathReader.can_read(predictor.spec)
+            else None
+        )
+        self._write = ResponseWriter()
+        self._new_id = new_id
+        self._impressions = impressions
+        # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
+        # gives lower latency.
+        self.turns: Turns = turns or (
+            threading.Lock()
+            if parallel_predictions == 1
+            else threading.BoundedSemaphore(parallel_predictions)
+        )
+        self.never_waits = (
+            parallel_predictions == 1
+            and predictor.weights is predictor.replica
+            and not predictor.spec.computed
+        )
+        self._served = repr(predictor.name)
+        self._answers: Counter | None = None  # not counted while there is only one model
+        # An explanation takes as long as dozens of predictions, so it has a separate lock.
+        self._explaining = threading.Lock()
+        self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
+        self.recommender: Recommender | None = None
+        if (item := predictor.spec.recommended) is not None:
+            self.recommender = Recommender(
+                predictor, recommend or RecommendSettings(item), clock, max_candidates
+            )
+
+    def open(self, *, wait: bool = False) -> None:
+        """Start background work once the replica is ready. With `wait`, block until retrieval works."""
+        if self.recommender is not None:
+            self.recommender.start()
+            if wait:
+                self.recommender.wait_loaded(_LONGEST_LOAD_S)
+
+    def close(self) -> None:
+        """Stop the background work that open() started."""
+        if self.recommender is not None:
+            self.recommender.close()
+
+    @property
+    def name(self) -> str:
+        return self._predictor.name
+
+    @property
+    def replica(self) -> Replica:
+        """The replica that holds the model's weights."""
+        return self._predictor.replica
+
+    @property
+    def fingerprint(self) -> str:
+        """The model's fingerprint, which changes with its features. Requests may use it as the model name."""
+        return self._predictor.replica.model
+
+    def register_models(self, models: Collection[ModelHandlers]) -> None:
+        """Register all of the server's models, so that this one also accepts the others' request columns."""
+        columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
+        self._rules = replace(self._rules, also=frozenset(columns - self._rules.fields.keys()))
+        self._served = ", ".join(repr(one.name) for one in models)
+        self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
+
+    def warm_up_model(self, *, once: bool = False) -> None:
+        """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
+
+        once: Only check one path, because this process already has the compiled code.
+        Raises the same errors as Predictor.predict().
+        """
+        if once and self._warm_up_model_directly(1):
+            return
+        self._predictor.warm_up_model()
+        self._warm_up_model_directly()
+        if self.recommender is not None:
+            self.recommender.warm_up_model()
+
+    def _warm_up_model_directly(self, most: int | None = None) -> bool:
+        """Warm up the fast path, and return whether it produced a prediction."""
+        if self._direct is None:
+            return False
+        found = None
+        for body in self._direct.rehearsals()[:most]:
+            found = self._predict_directly(self._direct.decode(body))
+            if found is not None:
+                self._write(found, "")
+        return found is not None
+
+    def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
+        """Decode the body of a Predict request. Raises protobuf's DecodeError."""
+        if self._direct is None:
+            return decoded(pb.PredictRequest, body)
+        return self._direct.decode(body)
+
+    def predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+        """Score the candidates of a request from decode(), and return a serialized PredictResponse."""
+        return self._counted("Predict", self._predict, request, caller)
+
+    def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
+        """Return each feature's contribution to the logit of the request's candidate."""
+        return self._counted("Explain", self._explain, request, caller)
+
+    def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        """Return the top-k items for the request's context."""
+        return self._counted("Recommend", self._recommend, request, caller)
+
+    def describe(self, requested: str = "") -> pb.GetModelResponse:
+        """Describe the served model. If `requested` is not empty, it must name this model."""
+        return self._counted("GetModel", self._describe, requested)
+
+    def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
+        request_id = request.request_id
+        self._take_turn(request.model, caller, self.turns)
+        try:
+            found = self._predict_directly(request)
+            if found is None:
+                query = self._query(request)
+                if isinstance(request, pb.PredictRequest) and request.HasField("explore"):
+                    # The request ID seeds the random choice, so a retry gets the same response.
+                    request_id = request_id or self._new_id()
+                    explore = explore_of(request.explore)
+                    found = self._predictor.explore(query, explore, request_id)
+                else:
+                    found = self._predictor.predict(query)
+                if self._impressions is not None:
+                    request_id = self._impressions.offer(query, found, request_id, caller)
+        finally:
+            self.turns.release()
+        self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
+        if self._answers is not None:
+            self._answers.inc()
+        return self._write(found, request_id)
+
+    def _predict_directly(self, request: WireRequest | pb.PredictRequest) -> Prediction | None:
+        """Predict on the fast path, or return None if the request needs the general path."""
+        if self._direct is None or not isinstance(request, WireRequest):
+            return None
+        if self._impressions is not None:
+            return None  # impressions need the query's columns
+        event_ts_us = request.event_ts_us
+        event_ts_us = self._clock.now_us() if event_ts_us is None else event_ts_us
+        features = self._direct.features(request, event_ts_us)
+        return None if features is None else self._predictor.predict_features(features)
+
+    def _query(self, request: WireRequest | pb.PredictRequest) -> Query:
+        message = request.message() if isinstance(request, WireRequest) else request
+        return read_query(message, self._rules, self._clock.now_us())
+
+    def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
+        self._check_model(request.model)
+        if self.recommender is None:
+            raise BadRequestError(
+                f"model {self.name!r} is not configured for recommendations; add serve: "
+                f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
+            )
+        self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
+        requested = pb.PredictRequest(
+            context=request.context,
+            candidates=[pb.Candidate()],
+            event_ts_us=request.event_ts_us if request.HasField("event_ts_us") else None,
+            ignore_unknown_features=request.ignore_unknown_features,
+        )
+        self._take_turn("", caller, self.turns)
+        try:
+            best = self.recommender.recommend(request, self._query(requested))
+        finally:
+            self.turns.release()
+        request_id = request.request_id
+        if self._impressions is not None and best.items:
+            request_id = self._impressions.offer(best.query, best.prediction, request_id, caller)
+        if self._answers is not None:
+            self._answers.inc()
+        prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
+        return pb.RecommendResponse(items=best.items, prediction=prediction, among=best.among)
+
+    def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
+        if not self._explanations.acquire(blocking=False):
+            raise ExplainBusyError(
+                "too many Explain requests are in flight on this server; try again shortly"
+            )
+        try:
+            self._take_turn(request.model, caller, self._explaining)
+            try:
+                found = self._predictor.explain(self._query(request), request.label)
+            finally:
+                self._explaining.release()
+        finally:
+            self._explanations.release()
+        return explain_response_of(found, request.request_id)
+
+    def _take_turn(self, model: str, caller: Caller, turns: Turns) -> None:
+        """Check the requested model name and acquire the compute lock, which the caller must release."""
+        _check_waits(caller)
+        self._check_model(model)
+        if turns.acquire(blocking=False):
+            return
+        if not turns.acquire(timeout=_time_left_s(caller)):
+            raise TooLateError
+        try:
+            _check_waits(caller)
+        except TooLateError:
+            turns.release()
+            raise
+
+    def _describe(self, requested: str) -> pb.GetModelResponse:
+        self._check_model(requested)
+        stats = self._predictor.replica.stats()
+        return pb.GetModelResponse(
+            name=self._predictor.name,
+            version=version_message(stats.version),
+            staleness_s=stats.staleness_s or 0.0,
+            newest_event_ts_us=stats.version.newest_event_ts_us,
+            ready=stats.ready,
+            rows=stats.rows,
+            max_candidates=self._rules.max_candidates,
+            features=[_feature_message(field) for field in self._rules.fields.values()],
+        )
+
+    def _check_model(self, requested: str) -> None:
+        if requested and requested not in (self.name, self.fingerprint):
+            raise WrongModelError(requested, self._served)
+
+    def _counted(
+        self, method: str, work: Callable[[*_Given], _Response], *given: *_Given
+    ) -> _Response:
+        """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
+        began, code = self._clock.monotonic_s(), "OK"
+        try:
+            return work(*given)
+        except Exception as error:
+            code = error.code if isinstance(error, ServingError) else ServingError.code
+            if code != ServingError.code:
+                raise
+            incident = self._new_id()
+            logger.exception("%s failed, incident %s", method, incident)
+            raise IncidentError(incident) from error
+        finally:
+            self._metrics.observe_call(method, code, self._clock.monotonic_s() - began)
+
+
+def _feature_message(field: InputField) -> pb.Feature:
+    return pb.Feature(
+        name=field.name,
+        kind=field.kind,
+        types=TYPES,
+        multi_valued=field.multi_valued,
+        required=field.required,
+        size=field.size or 0,
+    )
+
+
+def _check_waits(caller: Caller) -> None:
+    """Raise TooLateError if the client is no longer waiting for the response."""
+    if not caller.is_active():
+        raise TooLateError
+
+
+def _time_left_s(caller: Caller) -> float:
+    """Return how long a request may wait for the compute lock."""
+    left = caller.time_remaining()
+    return _LONGEST_WAIT_S if left is None else min(max(left, 0.0), _LONGEST_WAIT_S)

@@ -1,0 +1,93 @@
+"""Whether more shards find room on a cluster."""
+
+from __future__ import annotations
+
+import pytest
+
+from trilith.cluster.fleet.ray.capacity import Machine, find, fits, lacking, scales
+from trilith.cluster.fleet.ray.placement import PlacementRequest
+from trilith.job.operator_sections import Apart, ResourcesSection
+
+
+def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[PlacementRequest]:
+    return [
+        PlacementRequest(f"s{n}", f"shard {n}", ResourcesSection(1.0), processes, apart)
+        for n in range(shards)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("cpus", "shards", "apart", "is_enough"),
+    [
+        ([2.0], 1, "preferred", True),
+        ([1.9], 1, "preferred", False),
+        ([2.0], 1, "required", False),
+        ([1.0, 1.0], 1, "required", True),
+        ([4.0], 2, "preferred", True),
+        ([9.0, 1.0], 2, "required", False),  # one machine has at most one of each shard
+        ([9.0, 2.0], 2, "required", True),
+        ([1.0, 1.0, 2.0], 2, "required", True),
+        ([], 1, "preferred", False),
+        ([], 0, "preferred", True),
+    ],
+)
+def test_shards_fit_as_ray_places_them(
+    cpus: list[float], shards: int, apart: Apart, is_enough: bool
+) -> None:
+    assert fits(rooms(shards, apart=apart), [{"CPU": cpu} for cpu in cpus]) == is_enough
+
+
+def test_every_resource_counts() -> None:
+    room = PlacementRequest(
+        "s", "shard 2", ResourcesSection(1.0, 100, {"disk": 1.0}), 1, "preferred"
+    )
+    enough = {"CPU": 1.0, "memory": 100.0, "disk": 1.0}
+    assert fits([room], [enough])
+    for name in enough:
+        assert not fits([room], [{**enough, name: 0.5}])
+        assert not fits([room], [{key: value for key, value in enough.items() if key != name}])
+
+
+def test_only_what_may_come_free_is_waited_for() -> None:
+    """free, and held by the job itself, of 4 CPU."""
+
+    def found(free: float, held: float, *, may_grow: bool = False) -> str | None:
+        return find(
+            rooms(1), [Machine({"CPU": 4.0}, {"CPU": free}, {"CPU": held})], may_grow=may_grow
+        )
+
+    assert found(2.0, 2.0) == ""
+    assert found(1.0, 3.0) is None
+    assert "other jobs hold" in (found(1.0, 2.0) or "")
+    assert "autoscaler" in (found(1.0, 3.0, may_grow=True) or "")
+
+
+def test_machines_that_somebody_started_do_not_grow() -> None:
+    by_hand = {"active_nodes": {"node_9f3a": 1, "node_77": 1}, "pending_nodes": []}
+    assert not scales({"autoscaler_report": by_hand})
+    assert not scales({"load_metrics_report": {}})
+    assert scales({"autoscaler_report": {"active_nodes": {"head": 1}}})
+    assert scales(
+        {"autoscaler_report": {**by_hand, "pending_nodes": [["10.0.0.1", "worker", "x"]]}}
+    )
+
+
+@pytest.mark.parametrize(
+    ("cpus", "apart", "missing"),
+    [
+        ({"a": 4.0, "b": 1.0}, "preferred", []),
+        ({"a": 3.0, "b": 1.5}, "preferred", ["shard 0"]),
+        ({"a": 1.0, "b": 4.0}, "preferred", []),
+        ({"a": 0.5, "b": 9.0}, "preferred", ["events"]),
+        ({"a": 1.0, "b": 4.0}, "required", ["shard 0"]),
+        ({"a": 2.0, "b": 3.0}, "required", []),
+    ],
+)
+def test_a_new_run_lacks_what_no_machine_has_left(cpus, apart: Apart, missing: list[str]) -> None:
+    wanted = [
+        *rooms(1, apart=apart),
+        PlacementRequest("w", "workers", ResourcesSection(2.0), 1, "preferred"),
+    ]
+    free = {node: {"CPU": amount} for node, amount in cpus.items()}
+    found = lacking(wanted, [("a", "events", ResourcesSection(1.0))], free)
+    assert [room.what for room in found] == missing

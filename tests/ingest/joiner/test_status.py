@@ -1,0 +1,60 @@
+"""A joiner that gets on, or has nothing to do, does not stand still; one that hangs, or waits without end, does."""
+
+from __future__ import annotations
+
+from trilith.base.clock import ManualClock
+from trilith.ingest.joiner.records import JoinCounts
+from trilith.ingest.joiner.status import JoinWatch
+
+TIMEOUT_S = 25.0
+WAITING = JoinCounts(impressions=3)
+
+
+def watched() -> tuple[ManualClock, JoinWatch]:
+    clock = ManualClock()
+    watch = JoinWatch(clock)
+    watch.begin(TIMEOUT_S)
+    return clock, watch
+
+
+def after(clock: ManualClock, watch: JoinWatch, seconds: int, held_back_s: float = 0.0) -> float:
+    """For how long it has stood still, after so many steps of a second in which no time passed for it."""
+    for _ in range(seconds):
+        clock.advance_s(1.0)
+        watch.record(WAITING, 7, held_back_s)
+    return watch.state.stalled_s
+
+
+def test_a_step_that_hangs_is_told_within_seconds() -> None:
+    clock, watch = watched()
+    watch.record(JoinCounts(), 0)
+    clock.advance_s(6.0)
+    assert watch.state.stalled_s == 6.0
+    watch.record(JoinCounts(), 0)
+    assert watch.state.stalled_s == 0.0
+
+
+def test_time_may_rest_while_an_idle_partition_is_waited_for_and_after_a_pause() -> None:
+    clock, watch = watched()
+    watch.record(WAITING, 7)
+    assert after(clock, watch, 25) == 0.0
+    assert after(clock, watch, 30, held_back_s=60.0) == 0.0
+    assert after(clock, watch, 1) == 56.0
+    watch.record(WAITING, 8)
+    assert watch.state.stalled_s == 0.0
+
+
+def test_nothing_that_waits_is_no_stall_however_long() -> None:
+    clock, watch = watched()
+    for _ in range(1_000):
+        clock.advance_s(1.0)
+        watch.record(JoinCounts(impressions=2, examples=2), 7)
+    assert watch.state.stalled_s == 0.0
+
+
+def test_a_fault_is_told_until_it_joins_again() -> None:
+    _, watch = watched()
+    watch.fail("the disk is full")
+    assert watch.state.fault == "the disk is full"
+    watch.begin(TIMEOUT_S)
+    assert watch.state.fault == ""

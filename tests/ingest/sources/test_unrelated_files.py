@@ -1,0 +1,140 @@
+"""Files of a folder that are no part of the log, and columns that are called otherwise."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.ingest.sources.reading import rows
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.columnar import ParquetReader
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import find_files
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader, note_of
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.ingest.sources.reader import Reader
+
+WANTED = ["at", "user", "clicked"]
+LOG: dict[str, tuple[Reader, bytes]] = {
+    "csv": (DelimitedReader(select=WANTED), b"at,user,clicked\n1,a,0\n"),
+    "jsonl": (JsonLinesReader(select=WANTED), b'{"at": 1, "user": "a", "clicked": 0}\n'),
+}
+STRANGERS = {
+    "README.txt": b"Clicks of March.\nAsk the shop.\n",
+    "day.csv.md5": b"d41d8cd98f00b204e9800998ecf8427e  day.csv\n",
+    "manifest.json": b'{"files": ["day.csv"], "rows": 40}\n',
+    "photo.png": b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR\0\0",
+    "users.csv": b"user,country\na,DE\nb,FR\n",
+}
+
+
+def log_of(folder: Path, reader: Reader) -> FileSource:
+    found = find_files(str(folder))
+    return FileSource(found, RelatedFilesReader(reader, WANTED, ["at", "clicked"], lambda: found))
+
+
+@pytest.mark.parametrize("kind", LOG)
+@pytest.mark.parametrize("name", STRANGERS)
+@pytest.mark.parametrize("place", ["0-", "z-"])
+def test_a_file_that_is_no_part_of_the_log_is_named_once_and_passed_over(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, name: str, place: str
+) -> None:
+    reader, text = LOG[kind]
+    (tmp_path / f"day.{kind}").write_bytes(text)
+    (tmp_path / f"{place}{name}").write_bytes(STRANGERS[name])
+    source = log_of(tmp_path, reader)
+    assert [row["user"] for row in rows(source)] == [row["user"] for row in rows(source)] == ["a"]
+    reported = [*source.recognise(()), *(one.getMessage() for one in caplog.records)]
+    assert len(reported) == 1
+    assert f"{place}{name} " in reported[0]
+    assert "is skipped" in reported[0]
+
+
+def test_checksums_of_other_files_are_told_in_one_line(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for day in range(3):
+        for name in (f"day-{day}.csv", f"day-{day}.csv.md5"):
+            (tmp_path / name).write_text("at,user,clicked\n")
+    (tmp_path / "alone.md5").write_text("at,user,clicked\n")
+    find = DataFileFinder(str(tmp_path))
+    names = ["alone.md5", "day-0.csv", "day-1.csv", "day-2.csv"]
+    assert [file.partition for file in find()] == [file.partition for file in find()] == names
+    [reported] = [one.getMessage() for one in caplog.records]
+    assert reported.startswith("skipping 3 checksum files, such as ")
+
+
+def test_other_files_among_parquet_are_passed_over_and_a_damaged_one_is_an_error(
+    tmp_path: Path,
+) -> None:
+    table = pa.table({"at": [1], "user": ["a"], "clicked": [0]})
+    pq.write_table(table, tmp_path / "day-1.parquet")
+    for name, text in STRANGERS.items():
+        (tmp_path / name).write_bytes(text)
+    assert len(rows(log_of(tmp_path, ParquetReader(select=WANTED)))) == 1
+    whole = (tmp_path / "day-1.parquet").read_bytes()
+    (tmp_path / "day-2.parquet").write_bytes(whole[: len(whole) // 2])
+    with pytest.raises(SourceError, match=r"day-2\.parquet is damaged"):
+        rows(log_of(tmp_path, ParquetReader(select=WANTED)))
+
+
+def test_a_part_of_the_log_without_its_header_is_an_error(tmp_path: Path) -> None:
+    (tmp_path / "day-1.csv").write_text("at,user,clicked\n1,a,0\n")
+    (tmp_path / "day-2.csv").write_text("2,b,0\n3,c,1\n")
+    with pytest.raises(SourceError, match="set header: false"):
+        rows(log_of(tmp_path, LOG["csv"][0]))
+
+
+def test_a_file_without_any_label_is_a_part_where_only_the_label_counts(tmp_path: Path) -> None:
+    (tmp_path / "day-1.jsonl").write_text('{"at": 1, "user": "a", "clicked": 1}\n')
+    (tmp_path / "day-2.jsonl").write_text('{"at": 2, "user": "b"}\n')
+    found = find_files(str(tmp_path))
+    reader = RelatedFilesReader(LOG["jsonl"][0], WANTED, ["clicked"], lambda: found)
+    assert [row["user"] for row in rows(FileSource(found, reader))] == ["a", "b"]
+
+
+def test_where_nothing_fits_it_is_an_error(tmp_path: Path) -> None:
+    (tmp_path / "users.csv").write_text("id,country\na,DE\n")
+    with pytest.raises(SourceError, match="has no column at, user, clicked"):
+        rows(log_of(tmp_path, LOG["csv"][0]))
+
+
+@pytest.mark.parametrize("other", ["user_id", "userId", "the user"])
+def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, other: str
+) -> None:
+    (tmp_path / "day-1.csv").write_text("at,user,shop_user,clicked\n1,a,s,0\n")
+    (tmp_path / "day-2.csv").write_text(f"at,{other},shop_user,clicked\n2,b,s,0\n")
+    source = log_of(tmp_path, LOG["csv"][0])
+    assert [row["user"] for row in rows(source)] == ["a", None]
+    record = f"day-2.csv has no column user; it has {other},"
+    assert [record in one.getMessage() for one in caplog.records] == [True]
+    heads = [next(source.preview(name)) for name in source.partitions()]
+    assert [record in (note_of(head) or "") for head in heads] == [False, True]
+
+
+def test_a_parquet_column_in_capitals_is_told(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for day, name in enumerate(("user", "USER")):
+        table = pa.table({"at": [day], name: ["a"], "clicked": [0]})
+        pq.write_table(table, tmp_path / f"day-{day}.parquet")
+    assert len(rows(log_of(tmp_path, ParquetReader(select=WANTED)))) == 2
+    assert "day-1.parquet has no column user; it has USER," in caplog.text
+
+
+def test_a_column_that_came_later_is_nothing_to_tell(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "day-1.csv").write_text("at,clicked,shop\n1,0,s\n")
+    (tmp_path / "day-2.csv").write_text("at,clicked,shop,user\n2,0,s,b\n")
+    assert [row["user"] for row in rows(log_of(tmp_path, LOG["csv"][0]))] == [None, "b"]
+    assert not caplog.records

@@ -1,0 +1,285 @@
+"""Upkeep of a store: what holds it back, what pruning leaves, how failures are told."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.conditions import until
+from tests.ps.shards import SPEC, make_push
+from tests.ps.store.models import commit
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FencedError, StoreUnavailableError
+from trilith.ps.block.block import Cursor
+from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.store import compaction
+from trilith.ps.store import maintenance as maintenance_module
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.description import describe
+from trilith.ps.store.lease import acquire_lease
+from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy, StoreUsage
+from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.names import BASES, block_name, manifest_name
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.settings import CompactSection, KeepSection
+from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.writer import StoreWriter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.ps.store.location import FileInfo, Location
+
+pytestmark = pytest.mark.system
+
+DEADLINE_S = 60.0
+KEEP_ALL = MaintenancePolicy(
+    compact_after=CompactSection(blocks=1 << 30, share=1e9), prune_checkpoints=1 << 30
+)
+
+
+class Saved:
+    """A shard that learns, its checkpoints, and their maintenance."""
+
+    def __init__(self, url: str, policy: MaintenancePolicy = KEEP_ALL) -> None:
+        self.location = open_location(url)
+        self.lease = acquire_lease(
+            self.location, LeaseHolder.of_this_process("test"), clock=SystemClock(), lease_s=60.0
+        )
+        self.shard = Shard(ShardSpec("m", SPEC.tables, SPEC.dense, 0, 9))
+        self.shard.promote(self.lease.fencing_token)
+        self.clock = ManualClock(1)
+        chains = [ShardChain(0, None, ())]
+        described = describe([self.shard.spec])
+        self.writer = StoreWriter(
+            self.location, self.lease, "m", described, chains, clock=self.clock
+        )
+        self.maintenance = Maintenance(self.location, self.writer, policy, clock=self.clock)
+        self.maintenance.start()
+
+    def save(self, epochs: int) -> None:
+        """Learn and save so many epochs."""
+        for _ in range(epochs):
+            step = self.shard.cursor.epoch
+            self.shard.push(make_push(5, step, step + 1))
+            block = self.shard.seal(self.clock.now_us())
+            self.maintenance.record(commit(self.writer, self.location, [block]))
+
+
+@pytest.fixture
+def saved(tmp_path: Path) -> Iterator[Saved]:
+    made = Saved(str(tmp_path))
+    yield made
+    made.maintenance.close(DEADLINE_S)
+    made.lease.release()
+
+
+def bases(location: Location) -> list[str]:
+    return [info.name for info in location.list(BASES)]
+
+
+def test_nobody_compacts_or_prunes_while_maintenance_is_held(saved: Saved) -> None:
+    saved.save(3)
+    done: list[str] = []
+
+    def compact() -> None:
+        saved.maintenance.compact_now()
+        done.append("compacted")
+
+    def prune() -> None:
+        saved.maintenance.prune_now(dry_run=False)
+        done.append("pruned")
+
+    threads = [threading.Thread(target=what) for what in (compact, prune)]
+    with saved.maintenance.paused():
+        for thread in threads:
+            thread.start()
+        with (
+            pytest.raises(
+                StoreUnavailableError, match="compaction or pruning did not finish within"
+            ),
+            saved.maintenance.paused(0.05),
+        ):
+            pass
+        assert done == []
+        assert bases(saved.location) == []
+        # What deletes nothing need not wait.
+        assert saved.maintenance.prune_now(dry_run=True).checkpoints == ()
+        saved.save(1)  # commits go on
+    for thread in threads:
+        thread.join(DEADLINE_S)
+    assert sorted(done) == ["compacted", "pruned"]
+    assert len(bases(saved.location)) == 1
+
+
+def test_who_has_been_replaced_deletes_nothing(tmp_path: Path) -> None:
+    policy = MaintenancePolicy(keep=KeepSection(checkpoints=1), prune_checkpoints=1 << 30)
+    saved = Saved(str(tmp_path), policy)
+    saved.save(3)
+    successor = acquire_lease(
+        saved.location,
+        LeaseHolder.of_this_process("another"),
+        clock=SystemClock(),
+        lease_s=60.0,
+        takeover=True,
+    )
+    with pytest.raises(FencedError):
+        saved.maintenance.prune_now(dry_run=False)
+    assert [point.at for point in CheckpointCatalog(saved.location).checkpoints()] == [
+        Cursor(epoch, 1) for epoch in (1, 2, 3)
+    ]
+    saved.maintenance.close(DEADLINE_S)
+    successor.release()
+
+
+def failing(policy: MaintenancePolicy, first_s: float) -> MaintenancePolicy:
+    """Compaction after every commit."""
+    return replace(policy, compact_after=CompactSection(blocks=1), retry_first_s=first_s)
+
+
+def test_a_compaction_that_fails_is_not_tried_at_every_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tried: list[int] = []
+
+    def fail(*_: object, **__: object) -> int:
+        tried.append(1)
+        raise ZeroDivisionError("a defect")
+
+    monkeypatch.setattr(maintenance_module, "compact", fail)
+    others = _compacting()
+    saved = Saved(str(tmp_path), failing(KEEP_ALL, first_s=1e6))
+    saved.save(1)
+    until(lambda: saved.maintenance.error is not None)
+    saved.save(10)
+    assert len(tried) == 1
+    assert saved.maintenance.error == "compaction failed: ZeroDivisionError: a defect"
+    assert len([one for one in caplog.records if one.exc_info]) == 1
+    saved.maintenance.close(DEADLINE_S)  # which the wait does not hold up
+    assert not _compacting() - others
+
+
+def test_each_kind_of_failure_is_told_once_and_pruning_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors: list[Exception] = [
+        StoreUnavailableError("no room"),
+        ZeroDivisionError("a defect"),
+        *(StoreUnavailableError("still no room") for _ in range(5)),
+    ]
+    compact = compaction.compact
+    is_full = threading.Event()
+
+    def sometimes(*args: Any, **kwargs: Any) -> int:
+        if is_full.is_set():
+            raise StoreUnavailableError("no room")
+        if errors:
+            raise errors.pop(0)
+        return compact(*args, **kwargs)
+
+    monkeypatch.setattr(maintenance_module, "compact", sometimes)
+    policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2), prune_checkpoints=5)
+    saved = Saved(str(tmp_path), failing(policy, first_s=1e-4))
+    saved.save(1)
+    until(lambda: not errors and saved.maintenance.error is None)
+    reported = [one.getMessage() for one in caplog.records if "failed" in one.getMessage()]
+    assert [one.split(";")[0] for one in reported] == [
+        "compaction failed: no room",
+        "compaction failed: ZeroDivisionError: a defect",
+    ]
+    is_full.set()
+    saved.save(20)
+    until(lambda: len(CheckpointCatalog(saved.location).checkpoints()) < 8)
+    saved.maintenance.close(DEADLINE_S)
+
+
+def test_only_large_compactions_are_handed_to_the_fleet(saved: Saved) -> None:
+    handed = []
+
+    def run(location: Location, tasks: Any, _: object = None) -> list[Any]:
+        handed.extend(map(str, tasks))
+        return run_in_place(location, tasks)
+
+    for in_place_bytes, wanted in ((1 << 30, []), (1_000, ["compacting shard 0"])):
+        saved.save(3)
+        policy = replace(KEEP_ALL, in_place_bytes=in_place_bytes)
+        restarted = Maintenance(
+            saved.location, saved.writer, policy, clock=saved.clock, run_tasks=run
+        )
+        restarted.stored.count(saved.location)
+        restarted.compact_now()
+        assert handed == wanted
+        assert saved.writer.chains[0].blocks == ()
+
+
+def test_the_wait_doubles_up_to_a_minute(saved: Saved) -> None:
+    maintenance = saved.maintenance
+    delays = []
+    for failures in range(1, 10):
+        maintenance._failures_in_a_row = failures
+        delays.append(maintenance._delay_s())
+    assert delays == [1, 2, 4, 8, 16, 32, 60, 60, 60]
+
+
+def test_what_the_store_holds_is_known_from_the_start_and_after_pruning(tmp_path: Path) -> None:
+    policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2))
+    saved = Saved(str(tmp_path), policy)
+    saved.save(6)
+    written = saved.maintenance.stored.bytes
+    assert saved.maintenance.stored.checkpoints == 6
+    # A later run, and one that has pruned.
+    location = saved.location
+    chains = [ShardChain(0, None, ())]
+    described = describe([saved.shard.spec])
+    writer = StoreWriter(location, saved.lease, "m", described, chains, clock=saved.clock)
+    later = Maintenance(location, writer, KEEP_ALL, clock=saved.clock)
+    later.start()
+    until(lambda: later.stored.checkpoints == 6)
+    assert later.stored.bytes == bytes_in(location) >= written > 0
+    later.close(DEADLINE_S)
+    saved.maintenance.prune_now(dry_run=False)
+    stored = saved.maintenance.stored
+    assert (stored.checkpoints, stored.bytes) == (2, bytes_in(location))
+    saved.save(1)
+    assert stored.checkpoints == 3
+    saved.maintenance.close(DEADLINE_S)
+
+
+@pytest.mark.parametrize("listed", [0, 1, 2])
+def test_a_checkpoint_made_while_files_are_counted_counts_once(
+    location: Location, monkeypatch: pytest.MonkeyPatch, listed: int
+) -> None:
+    """listed: how many of its files, the blocks first, were there when the listing was made."""
+    usage, at = StoreUsage(), Cursor(2, 1)
+    for name in (block_name(0, at), manifest_name(at))[:listed]:
+        location.write(name, [bytes(100)])
+    files = location.list()
+
+    def listing() -> Sequence[FileInfo]:
+        usage.add(at, 100)
+        return files
+
+    monkeypatch.setattr(location, "list", listing)
+    usage.count(location)
+    assert (usage.checkpoints, usage.bytes) == (1, max(listed, 1) * 100)
+
+
+def test_blocks_that_were_counted_before_their_checkpoint_count_once(location: Location) -> None:
+    usage, at = StoreUsage(), Cursor(2, 1)
+    location.write(block_name(0, at), [bytes(100)])
+    usage.count(location)
+    usage.add(at, 100)
+    assert (usage.checkpoints, usage.bytes) == (1, 100)
+
+
+def bytes_in(location: Location) -> int:
+    return sum(info.size for info in location.list())
+
+
+def _compacting() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name == "compact"}

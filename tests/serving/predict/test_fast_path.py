@@ -1,0 +1,192 @@
+"""The direct way of a request gives what the ordinary way does, and leaves to it what it does not know."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.model.ratio import Ratio
+from tests.serving.world import MODEL, NOW_US, SEED
+from trilith.base.clock import ManualClock
+from trilith.model.features import (
+    Bucketised,
+    Categorical,
+    Cross,
+    FeatureSpec,
+    HourOfDay,
+    Numeric,
+)
+from trilith.model.models import build_model
+from trilith.model.normalised import normalised
+from trilith.ps.block.block import Block, DenseDelta, TableDelta
+from trilith.ps.initializers import Initializer
+from trilith.ps.optimizers import Sgd
+from trilith.ps.table import TableSpec
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.errors import BadRequestError
+from trilith.serving.predict.fast_path import FastPathReader, WireRequest
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_store import TableStore
+from trilith.serving.requests import named_request, packed_request
+
+if TYPE_CHECKING:
+    from trilith.model.model import Model
+    from trilith.serving.prediction import Prediction
+
+SPEC = FeatureSpec(
+    (
+        Categorical("user", "user_id", 1),
+        Numeric("age", "age", missing=30.0, normalised=True),
+        Categorical("item", "item_id", 2),
+        Bucketised("price_bucket", "price", 3, buckets="log2"),
+        Numeric("price", "price", missing=0.0, transform="log1p"),
+        HourOfDay("hour", 4),
+        Cross("user_item", ("user", "item"), 5),
+        Cross("user_hour", ("user", "hour"), 6),
+        Categorical("country", "country", 7),
+        Categorical("item again", "item_id", 8),
+        Ratio("price of a year", "price", "age"),
+    )
+)
+MODELS: dict[str, dict[str, object]] = {
+    "logistic": {},
+    "fm": {"dim": 5},
+    "deepfm": {"dim": 16, "hidden": [8, 4]},
+    "dcn": {"dim": 4, "hidden": [8]},
+}
+
+
+@dataclass(frozen=True)
+class Ways:
+    """The two ways to a prediction over the same replica."""
+
+    reader: FastPathReader
+    predictor: Predictor
+
+    def directly(self, body: bytes) -> Prediction | None:
+        request = self.reader.decode(body)
+        if not isinstance(request, WireRequest):
+            return None
+        event_ts_us = NOW_US if request.event_ts_us is None else request.event_ts_us
+        features = self.reader.features(request, event_ts_us)
+        return None if features is None else self.predictor.predict_features(features)
+
+    def ordinarily(self, body: bytes) -> Prediction:
+        rules = QueryRules(self.predictor.fields, 100)
+        return self.predictor.predict(read_query(pb.PredictRequest.FromString(body), rules, NOW_US))
+
+
+def _ways(kind: str) -> Ways:
+    def make_model() -> Model:
+        return normalised(build_model(kind, SPEC.layout, MODELS[kind]), SPEC.layout, None)
+
+    model, rng = make_model(), np.random.default_rng(1)
+    start = Initializer("normal", 0.1, model.leading_zeros)
+    table = TableSpec("embedding", model.row_width, Sgd(learning_rate=0.1), start)
+    clock = ManualClock(NOW_US)
+    replica = Replica(MODEL, {table.name: lambda: TableStore(table, seed=SEED)}, clock)
+    nothing = np.empty(0, np.float32)
+    dense = {
+        name: DenseDelta(np.abs(rng.normal(size=shape.shape)).astype(np.float32), nothing)
+        for name, shape in model.dense_shapes().items()
+    }
+    fids = (np.uint64(2 << 48) + np.arange(9, dtype=np.uint64)).astype(np.uint64)
+    weights = rng.normal(size=(9, model.row_width)).astype(np.float32)
+    delta = TableDelta(
+        fids, np.zeros(9, np.uint32), weights, np.empty((9, 0), np.float32), fids[:0]
+    )
+    replica.apply(
+        Block(MODEL, 0, 0, 1, True, NOW_US, NOW_US, None, {}, {table.name: delta}, dense, {})
+    )
+    return Ways(FastPathReader(SPEC, 100, 100_000), Predictor(SPEC, make_model, replica, clock))
+
+
+WAYS = {kind: _ways(kind) for kind in MODELS}
+
+_INTS = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(0, 20)
+_TEXTS = st.text(max_size=20) | st.sampled_from(["12", "-7", "012", "12.0", "true", "NaN", "é" * 9])
+_IDS = st.one_of(st.lists(_INTS, min_size=3, max_size=3), st.lists(_TEXTS, min_size=3, max_size=3))
+_PRICES = st.lists(st.floats(0, 1e9) | st.integers(0, 1 << 40), min_size=3, max_size=3)
+_CONTEXTS = st.fixed_dictionaries(
+    {}, optional={"user_id": _INTS | _TEXTS, "age": st.integers(0, 99), "country": _TEXTS}
+)
+_CANDIDATES = st.fixed_dictionaries({"item_id": _IDS}, optional={"price": _PRICES})
+
+
+@settings(max_examples=80, deadline=None)
+@given(_CONTEXTS, _CANDIDATES, st.sampled_from([*MODELS]), st.booleans())
+def test_both_ways_give_the_same_predictions(
+    context: dict[str, Any], columns: dict[str, list[Any]], kind: str, packed: bool
+) -> None:
+    if packed:
+        request = packed_request(context, columns)
+    else:
+        each = [{name: column[i] for name, column in columns.items()} for i in range(3)]
+        request = named_request(context, each)
+    body = request.SerializeToString()
+    found, expected = WAYS[kind].directly(body), WAYS[kind].ordinarily(body)
+    assert found is not None
+    np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=2e-4, atol=1e-6)
+    assert found.unknown_fids == expected.unknown_fids
+
+
+_BODIES = [
+    request.SerializeToString()
+    for request in (
+        packed_request({"user_id": 3, "country": "SE"}, {"item_id": [1, 2], "price": [0.5, 2.0]}),
+        named_request({"user_id": 3}, [{"item_id": 1, "price": 1.5}, {"country": "Åland"}]),
+    )
+]
+
+
+@settings(max_examples=400, deadline=None)
+@given(st.data())
+def test_what_is_taken_from_spoilt_bytes_is_what_protobuf_reads(data: st.DataObject) -> None:
+    body = bytearray(data.draw(st.sampled_from(_BODIES)))
+    for _ in range(data.draw(st.integers(1, 3))):
+        at = data.draw(st.integers(0, len(body) - 1))
+        match data.draw(st.integers(0, 2)):
+            case 0:
+                body[at] = data.draw(st.integers(0, 255))
+            case 1:
+                del body[at:]
+            case 2:
+                body[at:at] = data.draw(st.binary(min_size=1, max_size=3))
+        if not body:
+            return
+    ways = WAYS["logistic"]
+    try:
+        found = ways.directly(bytes(body))
+    except DecodeError:
+        return
+    if found is not None:
+        expected = ways.ordinarily(bytes(body))
+        np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=2e-4)
+        assert found.unknown_fids == expected.unknown_fids
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        packed_request({"user_id": [1, 2]}, {"item_id": [1]}),
+        packed_request({}, {"item_id": [1, 2], "price": [1]}),
+        packed_request({}, {"itme": [1]}),
+        packed_request({"price": float("inf")}, {"item_id": [1]}),
+        packed_request({}, {"item_id": [1], "price": ["cheap"]}),
+        named_request({"item_id": 1}, [{"item_id": 1}]),
+        named_request({}, []),
+    ],
+)
+def test_a_wrong_request_is_left_to_the_way_that_says_why(request_: pb.PredictRequest) -> None:
+    body = request_.SerializeToString()
+    assert WAYS["fm"].directly(body) is None
+    with pytest.raises(BadRequestError):
+        WAYS["fm"].ordinarily(body)

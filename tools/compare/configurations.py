@@ -1,0 +1,214 @@
+"""Build the configurations to compare from job files and --vary overrides."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import os
+import re
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.job import load_job
+from trilith.job.document import parse_document, url_or_path
+from trilith.job.errors import JobFileError, JobFileProblem
+from trilith.job.open_source import NoSource
+from trilith.job.plan import with_options
+from trilith.job.planner import resolve
+from trilith.tools.compare.comparison import TrialConfig
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.job.document import KeyPath
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import Plan
+
+logger = logging.getLogger(__name__)
+
+# The sections that define the model and its training. The others define the data or the deployment.
+_VARIED = ("model", "tables", "dense", "features", "computed", "statistics", "train")
+_OF_THE_STREAM = (
+    *("source", "event_time", "label", "labels", "explode", "negatives", "weight"),
+    *(("train", name) for name in ("passes", "max_examples")),
+)
+_PART = re.compile(r"([^.\[\]]+)|\[([^\[\]]+)\]")
+
+
+@dataclass(frozen=True, slots=True)
+class JobVariant:
+    """A job file with overrides, keyed by their path in the file."""
+
+    file: Path
+    name: str
+    changes: Mapping[KeyPath, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Variation:
+    """A job-file key, as the user wrote it, and the values to try."""
+
+    key: str
+    path: KeyPath
+    values: tuple[Any, ...]
+
+
+def variation(text: str) -> Variation:
+    """Parse KEY=VALUE,VALUE… with values in job-file syntax. Raises JobFileError."""
+    key, equals, values = text.partition("=")
+    path = key_path(key)
+    if not equals or not values.strip():
+        raise _rejection(key, "has no values; list them as in model.dim=4,8")
+    listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
+    found = tuple(dict.fromkeys(map(_frozen, listed.root["values"])))
+    return Variation(key, path, tuple(json.loads(each) for each in found))
+
+
+def key_path(key: str) -> KeyPath:
+    """Parse a key such as tables.default.optimizer or features[user].ttl into a path.
+
+    Raises JobFileError if the key is malformed, changes the stream, or does not affect the model.
+    """
+    path = tuple(word or item for word, item in _PART.findall(key))
+    if not path or _PART.sub("", key).strip("."):
+        raise _rejection(key, "is not a valid key; write it as in model.dim or features[user].ttl")
+    if path[0] in _OF_THE_STREAM or path[:2] in _OF_THE_STREAM:
+        raise _rejection(
+            key,
+            "changes the stream, which all compared models share; omit it, or compare separate runs of "
+            "`trilith train`",
+        )
+    if path[0] not in _VARIED or path[:2] == ("train", "metrics"):
+        raise _rejection(
+            key, f"does not affect the model; vary a key under {', '.join(_VARIED[:-1])} or train"
+        )
+    return path
+
+
+def job_variants(files: Sequence[Path], variations: Sequence[Variation]) -> list[JobVariant]:
+    """Return every file with every combination of values, each named after what distinguishes it."""
+    found = []
+    for file in files:
+        for values in itertools.product(*(variation.values for variation in variations)):
+            changes = {v.path: value for v, value in zip(variations, values, strict=True)}
+            words = [name_of(changes)] if changes else []
+            if len(files) > 1 or not words:
+                words.insert(0, file.stem)
+            found.append(JobVariant(file, " ".join(words), changes))
+    return found
+
+
+def name_of(changes: Mapping[KeyPath, Any]) -> str:
+    """Return a short name for a set of overrides: dim=8 learning_rate=0.1."""
+    names = _short_names([*changes])
+    return " ".join(
+        f"{name}={_text(value)}" for name, value in zip(names, changes.values(), strict=True)
+    )
+
+
+def settings_of(
+    contenders: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
+) -> list[TrialConfig]:
+    """Resolve all configurations over one source. Raises JobFileError (also if streams differ), SourceError."""
+    found: list[TrialConfig] = []
+    first: LoadedJob | None = None
+    for trial in contenders:
+        job, reported = _comparable(_loaded(trial))
+        if first is None:
+            first = job
+            for line in reported:
+                logger.warning("%s: %s", trial.file, line)
+        _check_same_stream(first, job)
+        plan = _over_known_source(job, [setting.plan for setting in found])
+        plan = with_options(plan, max_examples=max_examples, keep_going=keep_going)
+        found.append(TrialConfig(trial.name, plan))
+    return found
+
+
+def _over_known_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
+    """Resolve a job, reusing a source that is already open for the same examples."""
+    if known:
+        plan = resolve(job, source=NoSource())
+        for other in known:
+            if other.examples == plan.examples:
+                return replace(plan, source=other.source)
+    return resolve(job)
+
+
+def _loaded(trial: JobVariant) -> LoadedJob:
+    try:
+        return load_job(trial.file, changes=trial.changes)
+    except JobFileError as error:
+        kinds = [path[:-1] for path in trial.changes if path[1:] and path[-1] == "kind"]
+        if not kinds:
+            raise
+        section = ".".join(map(str, kinds[0]))
+        whole = (
+            "these kinds take different keys, so vary the whole section: --vary "
+            f"'{section}={{kind: …}},{{kind: …}}'"
+        )
+        raise JobFileError(
+            [*error.problems, JobFileProblem("--vary", None, f"{section}.kind", whole)]
+        ) from error
+
+
+def _comparable(job: LoadedJob) -> tuple[LoadedJob, list[str]]:
+    """Return the job without its live stage and warm start, and a warning for each removal."""
+    settings, reported = job.settings, []
+    if settings.stages is not None:
+        settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
+        reported.append("models are compared on stages.history only; the live stream is ignored")
+    if settings.init_from is not None:
+        settings = settings.model_copy(update={"init_from": None})
+        reported.append("all models train from scratch; init_from is ignored")
+    return replace(job, settings=settings), reported
+
+
+def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:
+    for key in _OF_THE_STREAM:
+        path: KeyPath = (key,) if isinstance(key, str) else (*key,)
+        if _stream_part(first, path) != _stream_part(other, path):
+            message = (
+                f"differs from {first.document.file}; compared models must train on the same examples, "
+                "so use one value in all files"
+            )
+            raise JobFileError([other.document.problem(path, message)])
+
+
+def _stream_part(job: LoadedJob, path: KeyPath) -> object:
+    found: Any = job.settings
+    for key in path:
+        found = getattr(found, str(key))
+    part = found.model_dump() if hasattr(found, "model_dump") else found
+    if isinstance(part, dict) and isinstance(part.get("path"), str):
+        part["path"] = os.path.realpath(url_or_path(part["path"], job.document.folder))
+    return part
+
+
+def _short_names(paths: Sequence[KeyPath]) -> list[str]:
+    """Return the shortest suffix of each path that distinguishes it from the others."""
+    found = []
+    for path in paths:
+        length = 1
+        while any(other != path and other[-length:] == path[-length:] for other in paths):
+            length += 1
+        found.append(".".join(map(str, path[-length:])))
+    return found
+
+
+def _frozen(value: Any) -> str:
+    return json.dumps(value)
+
+
+def _text(value: Any) -> str:
+    """Format a value briefly, such as adagrad(learning_rate=0.05) for a mapping with a `kind`."""
+    if isinstance(value, dict):
+        inner = ", ".join(f"{key}={_text(each)}" for key, each in value.items() if key != "kind")
+        return f"{value.get('kind', '')}({inner})" if inner else str(value.get("kind", "{}"))
+    return value if isinstance(value, str) else json.dumps(value).replace(" ", "")
+
+
+def _rejection(key: str, message: str) -> JobFileError:
+    return JobFileError([JobFileProblem("--vary", None, key, message)])

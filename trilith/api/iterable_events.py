@@ -1,0 +1,60 @@
+"""Write events from a Python iterable to a temporary log, so that a job reads them like any stream."""
+
+from __future__ import annotations
+
+import threading
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from trilith.ingest.events_service.arrival import with_times
+from trilith.ingest.events_service.payload import columns_of
+from trilith.ingest.events_service.python_records import plain_record
+from trilith.ingest.log.writer import LogSettings, LogWriter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+    from pathlib import Path
+
+    from trilith.base.clock import Clock
+
+# The maximum number of records per write. A live iterable is written one record at a time.
+_AT_ONCE = 1_000
+# Syncing can be lazy, because the iterable's records were not durable in the first place.
+_SYNC_EVERY_S = 1.0
+
+
+class IterableEvents:
+    """Writes an iterable of records to a log, stamping those without event_ts_us with the current time."""
+
+    def __init__(self, events: Iterable[Mapping[str, Any]], folder: Path, clock: Clock) -> None:
+        """Open the log. Raises LogInUseError, or SinkError if the folder is not writable."""
+        self._events = iter(events)
+        self._clock = clock
+        self._log = LogWriter(folder, clock, LogSettings(sync_every_s=_SYNC_EVERY_S))
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+        self.error: Exception | None = None
+
+    def write(self, at_once: int = _AT_ONCE) -> None:
+        """Write all remaining records. Raises RecordsError, or any error from the iterable."""
+        while not self._stopping.is_set() and (records := list(islice(self._events, at_once))):
+            batch = columns_of([plain_record(record) for record in records])
+            self._log.append(with_times(batch, self._clock.now_us()))
+
+    def write_in_background(self) -> None:
+        """Write records in a background thread as they arrive. A failure is stored in `error`."""
+        self._thread = threading.Thread(target=self._run, name="given-events", daemon=True)
+        self._thread.start()
+
+    def close(self, timeout_s: float = 1.0) -> None:
+        """Stop writing. The thread is abandoned if the iterable blocks for longer than timeout_s."""
+        self._stopping.set()
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+        self._log.close()
+
+    def _run(self) -> None:
+        try:
+            self.write(at_once=1)
+        except Exception as error:  # noqa: BLE001  # raised to whoever runs the loop
+            self.error = error

@@ -1,0 +1,71 @@
+"""Estimate overdispersion: windows vary more than independent examples would, as visitors send several."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64
+
+# The longest assumed visit, in windows.
+_STAY = 6
+# The nonlinear seasonal change in counts over that time, as a fraction of the count.
+_SEASON = 0.05
+_WEIGHT, _STEP = 0.01, 0.03
+# A deviation beyond this many times the median is a change of rate rather than one visitor.
+_MOST = 10.0
+# The median of a squared standard normal variable.
+_MEDIAN_SQUARE = 0.455
+# With fewer examples, the counts of neighboring windows are uninformative.
+_LEAST_EXAMPLES = 10.0
+
+
+class Overdispersion:
+    """A running estimate of examples per visitor (`size`, at least 1): the variance of counts over their
+    mean.
+
+    The median difference between neighboring windows ignores seasons and jumps, but misses long or heavy
+    visits. A mean over half an hour captures those, and is capped at _MOST times the median.
+    """
+
+    def __init__(self) -> None:
+        # The median, its window count, the mean squared deviation, and that mean's expected value.
+        self.state: F64 = np.array([1.0, 0.0, 0.0, 0.0])
+
+    @property
+    def size(self) -> float:
+        median, _, squares, by_chance = self.state.tolist()
+        return float(max(1.0, median, squares / by_chance if by_chance else 1.0))
+
+    def count(self, examples: float, before: F64) -> None:
+        """Add a good window's example count. `before` is float64[12]: earlier counts, newest first, or NaN."""
+        median, windows, *means = self.state.tolist()
+        both = examples + before[0]
+        if both >= _LEAST_EXAMPLES:
+            windows += 1
+            square = np.array((examples - before[0]) ** 2 / both)
+            median = float(moved_median(np.array(median), square, windows))
+        middle, oldest = before[_STAY - 1], before[2 * _STAY - 1]
+        if not np.isnan(oldest):
+            away, by_chance = middle - (examples + oldest) / 2, middle + (examples + oldest) / 4
+            season = _SEASON * (examples + 2 * middle + oldest) / 4
+            squares = min(max(away**2 - season**2, 0.0), _MOST * median * by_chance)
+            means = [
+                one + _WEIGHT * (new - one)
+                for one, new in zip(means, (squares, by_chance), strict=True)
+            ]
+        self.state = np.array([median, windows, *means])
+
+
+def moved_median(median: F64, squares: F64, windows: float) -> F64:
+    """Update the running median (at least 1) of squared differences whose expected value is 1. NaN is
+    ignored.
+
+    `windows` counts the updates including this one. Early updates take larger steps.
+    """
+    step = max(_STEP, 0.5 / float(np.sqrt(windows)))
+    further = np.nan_to_num(np.sign(squares / _MEDIAN_SQUARE - median))
+    found: F64 = np.maximum(1.0, median * np.exp(step * further))
+    return found

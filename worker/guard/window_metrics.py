@@ -1,0 +1,274 @@
+"""The metrics that the guard computes for a window, each with its sampling noise."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.worker.guard.observation import Observation
+
+# The metrics of the whole stream. The per-column metrics follow them.
+STREAM = ("label", "entropy", "calibration", "ranking", "association", "gradient", "rejected")
+LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(len(STREAM))
+OF_IDS = ("missing", "heaviest", "distribution", "unseen")
+OF_NUMBERS = ("missing", "heaviest", "distribution", "mean")
+
+# A column that is nearly constant within a window (the hour, a campaign) says nothing about data quality.
+_VARIED = 0.9
+_TINY = 1e-12
+_LEAST_RATE = 1e-6
+# With fewer labels of either class, a window's loss is too noisy.
+_LEAST_LABELS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class WindowMetrics:
+    """A window's metric values (NaN if unknown) and their standard errors, float64[n] each.
+
+    Fractions are stored as 2 asin(sqrt(fraction)), which makes their noise constant.
+    """
+
+    values: F64
+    noise: F64
+
+
+class MetricSet:
+    """The ordered list of metrics for some columns, named like "missing of price", and their thresholds.
+
+    least: float64[n], the smallest change that can raise an alarm.
+    overdispersion: float64[n], divided by the square root of the visitor count and added to `least`.
+    falls, rises: bool[n], whether a decrease or an increase can raise an alarm.
+    """
+
+    def __init__(self, columns: ObservedColumns) -> None:
+        self.columns = columns
+        kinds = [*STREAM]
+        kinds += [kind for kind in OF_IDS for _ in columns.ids]
+        kinds += [kind for kind in OF_NUMBERS for _ in columns.numbers]
+        named = [name for _ in OF_IDS for name in columns.ids]
+        named += [name for _ in OF_NUMBERS for name in columns.numbers]
+        self.names = (
+            *STREAM,
+            *(f"{k} of {n}" for k, n in zip(kinds[len(STREAM) :], named, strict=True)),
+        )
+        self.least: F64 = np.array([_LEAST[kind] for kind in kinds])
+        self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
+        self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
+        self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
+        # The positions of the mean metrics.
+        self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
+        places = {name: place for place, name in enumerate(self.names)}
+        # The metrics that need a varying column, and the position of that column's most-frequent-value
+        # metric.
+        self._varying: I64 = np.flatnonzero([kind in _VARYING for kind in kinds])
+        self._heaviest: I64 = np.array(
+            [places["heaviest of " + self.names[at].split(" of ", 1)[1]] for at in self._varying],
+            np.int64,
+        )
+
+    def of(self, seen: Observation, references: F64) -> WindowMetrics:
+        """Compute the metrics of an observation.
+
+        `references` is float64[k, columns, BUCKETS, 2]: baseline distributions, of which the nearest is used.
+        """
+        sums, sample = Sums(*seen.sums.tolist()), max(seen.sample, _TINY)
+        chance = 1 / np.sqrt(sample)
+        counts = seen.values.sum(axis=2)
+        totals = np.maximum(counts.sum(axis=1), _TINY)
+        present = counts[:, :MISSING]
+        largest = present.max(axis=1, initial=0.0)
+        stream, noise = self._of_stream(seen, sums, references)
+        ids = len(self.columns.ids)
+        missing = share_angle(counts[:, MISSING], totals)
+        heaviest = share_angle(largest, totals)
+        distribution = _distance(counts / totals[:, None], references) - _bias(present, totals)
+        unseen = share_angle(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
+        unseen[seen.unseen[:, 0] == 0] = np.nan
+        mean, deviation = moments_of(seen)
+        parts = (missing, heaviest, distribution)
+        values = [stream, *(part[:ids] for part in parts), unseen]
+        values += [*(part[ids:] for part in parts), mean]
+        noises = [noise, np.full(len(OF_IDS) * ids + (len(OF_NUMBERS) - 1) * len(mean), chance)]
+        noises.append(deviation * chance)
+        return WindowMetrics(np.concatenate(values), np.concatenate(noises))
+
+    def counts(self, usual: F64) -> Bool:
+        """Return bool[n]: which metrics are informative, given their baseline values."""
+        found = np.ones(len(self.names), np.bool_)
+        found[self._varying] = share_of(usual[self._heaviest]) < _VARIED
+        return found
+
+    def comparable(self, values: F64) -> F64:
+        """Convert float64[..., n] to the scale on which changes are compared, which is log-odds for the label."""
+        scaled = values.copy()
+        share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
+        scaled[..., LABEL] = np.log(share / (1 - share))
+        return scaled
+
+    def _of_stream(self, seen: Observation, sums: Sums, references: F64) -> tuple[F64, F64]:
+        n = max(sums.sample, _TINY)
+        chance = 1 / np.sqrt(n)
+        rate, predicted = sums.labels / n, sums.predictions / n
+        spread = max(sums.labels_squared / n - rate * rate, 0.0)
+        values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), chance)
+        records = sums.examples + sums.rejected
+        values[REJECTED] = share_angle(np.array(sums.rejected), np.array(max(records, _TINY)))
+        noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
+        if sums.gradients:
+            values[GRADIENT] = sums.norms / sums.gradients
+            noise[GRADIENT] = _deviation(sums.gradients, sums.norms, sums.norms_squared) / np.sqrt(
+                sums.gradients
+            )
+        if self.columns.of_numbers:
+            usual = spread
+        else:
+            values[LABEL] = share_angle(np.array(sums.labels), np.array(n))
+            # Smooth the rate, because a rate that is small by chance would shrink the entropy too.
+            smoothed = (sums.labels + 1) / (n + 2)
+            usual = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
+        few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
+        if few >= _LEAST_LABELS and usual > 0:
+            values[ENTROPY] = sums.losses / n / usual
+            own = _deviation(n, sums.losses, sums.losses_squared) * chance / usual
+            # The rate in the denominator is noisy too.
+            noise[ENTROPY] = own + values[ENTROPY] / np.sqrt(few)
+            varied = max(sums.predictions_squared / n - predicted * predicted, 0.0)
+            if varied > 0 and spread > 0:
+                covariance = sums.products / n - rate * predicted
+                values[RANKING] = min(covariance / np.sqrt(varied * spread), 0.0)
+        if not self.columns.of_numbers:
+            values[CALIBRATION] = np.log((sums.predictions + 1) / (sums.labels + 1))
+            noise[CALIBRATION] = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
+            values[ASSOCIATION] = min(_association(seen, rate, references), 0.0)
+        return values, noise
+
+
+def moments_of(seen: Observation) -> tuple[F64, F64]:
+    """Return the mean and standard deviation of asinh(value) per numeric column, or NaN if it has no values."""
+    n, total, squares = np.where(seen.moments[:, :1] > 0, seen.moments, np.nan).T
+    mean = total / n
+    return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
+
+
+def share_angle(part: F64, whole: F64) -> F64:
+    """Map fractions to angles in [0, pi], whose noise is always 1 / sqrt(whole) (Anscombe 1948)."""
+    share = (part + 0.375) / (whole + 0.75)
+    found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
+    return found
+
+
+def share_of(angle: F64) -> F64:
+    found: F64 = np.sin(angle / 2) ** 2
+    return found
+
+
+def _deviation(n: float, total: float, squares: float) -> float:
+    return float(np.sqrt(max(squares / n - (total / n) ** 2, 0.0)))
+
+
+def _distance(shares: F64, references: F64) -> F64:
+    """Return each column's Jensen-Shannon divergence from its nearest reference, in bits."""
+    if not len(references):
+        return np.full(len(shares), np.nan)
+    usual = references.sum(axis=3)
+    middle = np.maximum((shares + usual) / 2, _TINY)
+    bits = shares * np.log2(np.maximum(shares, _TINY) / middle)
+    bits = bits + usual * np.log2(np.maximum(usual, _TINY) / middle)
+    found: F64 = bits.sum(axis=2).min(axis=0) / 2
+    return found
+
+
+def _bias(present: F64, totals: F64) -> F64:
+    """Return the expected divergence of a sample from its own distribution."""
+    filled = (present > 0).sum(axis=1)
+    found: F64 = filled / (8 * np.log(2) * totals)
+    return found
+
+
+def _association(seen: Observation, rate: float, references: F64) -> float:
+    """Return the correlation of labels with their usual per-value rates. It is negative for flipped labels.
+
+    It uses no model, because a model trained on flipped labels predicts them well.
+    """
+    if not len(references) or not 0 < rate < 1:
+        return np.nan
+    usual = references[0]
+    weight = usual.sum(axis=2)
+    own = usual[..., 1].sum(axis=1, keepdims=True)
+    effect = usual[..., 1] - weight * own  # fraction × (the bucket's rate - the overall rate)
+    with np.errstate(invalid="ignore", divide="ignore"):
+        effect = np.where(weight > 0, effect / weight, 0.0)
+    counts = seen.values.sum(axis=2)
+    size = (counts * effect**2).sum() * len(effect) * rate * (1 - rate)
+    return float(
+        (effect * (seen.values[..., 1] - counts * rate)).sum()
+        / np.sqrt(max(size * seen.sample, _TINY))
+    )
+
+
+def describe_anomaly(name: str, value: float, usual: float) -> str:
+    """Describe an anomalous metric and its usual value."""
+    kind, _, column = name.partition(" of ")
+    if kind in _SHARES:
+        value, usual = (float(share_of(np.array(one))) for one in (value, usual))
+    elif kind == "mean":
+        value, usual = float(np.sinh(value)), float(np.sinh(usual))
+    elif kind in ("calibration", "gradient"):
+        value, usual = float(np.exp(value)), float(np.exp(usual))
+    form = ".1%" if kind in _SHARES else ".3g"
+    what = _REPORTED[kind].format(column)
+    return f"{what} {value:{form}}, usually {usual:{form}}"
+
+
+_SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen"})
+_REPORTED = {
+    "label": "positive labels:",
+    "entropy": "normalized entropy of the predictions:",
+    "calibration": "ratio of predicted to observed positives:",
+    "ranking": "correlation of predictions and labels:",
+    "association": "correlation of labels with their usual feature values:",
+    "gradient": "norm of the gradient:",
+    "rejected": "invalid records:",
+    "missing": "{}: missing values:",
+    "heaviest": "{}: examples with the most frequent value:",
+    "distribution": "{}: divergence from its usual distribution, in bits:",
+    "unseen": "{}: IDs never seen before:",
+    "mean": "{}: typical value:",
+    "examples": "examples in a window:",
+}
+# These metrics also depend on the model, so they may stay anomalous after the data has recovered.
+OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient"})
+
+# The smallest change that can raise an alarm: in angles for fractions, bits for distributions, standard
+# deviations for means, and logarithms for ratios.
+_LEAST = {
+    "label": 1.0,
+    "entropy": 0.15,
+    "calibration": 0.7,
+    "ranking": 0.05,
+    "association": 0.02,
+    "gradient": 1.6,
+    "rejected": 0.5,
+    "missing": 0.5,
+    "heaviest": 1.0,
+    "distribution": 0.25,
+    "unseen": 0.7,
+    "mean": 0.75,
+}
+_OVERDISPERSION = {
+    "label": 2.0,
+    "missing": 2.0,
+    "heaviest": 3.0,
+    "distribution": 1.5,
+    "unseen": 3.0,
+    "mean": 2.0,
+}
+_VARYING = frozenset({"heaviest", "distribution", "unseen", "mean"})
+_FALLS = frozenset({"label", "calibration", "ranking", "association", "mean"})
+_NEVER_RISES = frozenset({"ranking", "association"})

@@ -1,0 +1,29 @@
+"""A periodic check that user-defined feature functions are deterministic."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from trilith.model.computed import nondeterminism_warning, nondeterministic_columns
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from trilith.model.features import FeatureSpec
+    from trilith.worker.stream.preparation import Prepared
+
+logger = logging.getLogger(__name__)
+
+
+def watched(stream: Iterable[Prepared], features: FeatureSpec) -> Iterator[Prepared]:
+    """Yield the batches unchanged, rerunning the functions on batches 1, 2, 4, 8 and so on."""
+    reported: set[str] = set()
+    for number, prepared in enumerate(stream, start=1):
+        if number & (number - 1) == 0:
+            columns = prepared.records.columns
+            for name in nondeterministic_columns(features.computed, columns, features.missing):
+                if name not in reported:
+                    reported.add(name)
+                    logger.warning("%s", nondeterminism_warning(name))
+        yield prepared
