@@ -27,7 +27,7 @@ _TABLE = {
     ("cluster.ahead", "job.ahead"): "job_alone>standalone_plan",
     ("cluster.cli", "cli"): "running>run_setup serving>serve_local",
     ("cluster.compare", "tools.compare"): "contenders>configurations entrants>trials hopeless>early_stopping "
-    "race>pruning",
+    "race>early_stopping",
     ("cluster.coordinator", "cluster.coordinator"): "job>context under_way>operation_tracker",
     ("cluster.face", "api"): "given_events>iterable_events",
     ("cluster.fleet.ray", "cluster.fleet.ray"): "inquiry>node_check room>capacity",

@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import threading
 import uuid
+from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import SpecError, StaleTermError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.ps.server import inspection
+from trilith.ps import inspection
+from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.port import RolledBack, ShardServerStatus
@@ -230,16 +234,26 @@ class ShardServer(ShardAccess):
         return RolledBack(here, missing)
 
     def tables(self) -> list[TableStatus]:
-        return inspection.tables(self._holding("its tables"))
+        return self._holding("its tables").look(lambda shard: inspection.table_statuses([shard]))
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
         """Look up a fid, returning nothing if another shard owns it. Raises UnknownTableError or SpecError."""
-        return inspection.inspect_fid(self._holding("inspecting a feature ID"), fid, table)
+        held = self._holding("inspecting a feature ID")
+        bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
+        if int(even_shard_map(held.shards)[bucket]) != held.number:
+            return []
+        rows = held.look(lambda shard: inspection.inspect_fid([shard], fid, table))
+        return [replace(row, shard=held.number) for row in rows]
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        return inspection.inspect_slot(self._holding("inspecting a slot"), slot, table, rows, order)
+        held = self._holding("inspecting a slot")
+        found = held.look(lambda shard: inspection.inspect_slot([shard], slot, table, rows, order))
+        return [
+            replace(one, examples=[replace(row, shard=held.number) for row in one.examples])
+            for one in found
+        ]
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         self._obey(term)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ps.admission import AdmissionFilter
+from trilith.ps.block.block import TableCounter
 from trilith.ps.kernels import index, pull, push
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
+from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
-from trilith.ps.table import bulk, counts
+from trilith.ps.table import bulk
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
 from trilith.ps.table.capacity import excess_rows, make_room
 from trilith.ps.table.checks import check_examples, check_gradients, check_update
@@ -21,12 +24,19 @@ from trilith.ps.table.sealing import Sealing, export
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64, Bool
-    from trilith.ps.block.block import TableCounter, TableDelta
+    from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
-    from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate, TableStats
+    from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
+
+_COUNTERS = {
+    "rows_admitted": index.ADMITTED,
+    "rows_expired": index.EXPIRED,
+    "rows_evicted": index.EVICTED,
+    "occurrences_refused": index.REJECTED,
+}
 
 
 class Table:
@@ -321,11 +331,14 @@ class Table:
 
     def counter(self) -> TableCounter:
         """Return the table's counters of admitted, expired and evicted rows, and of rejected occurrences."""
-        return counts.counter(self._rows)
+        return TableCounter(
+            **{name: int(self._rows.arrays.counters[at]) for name, at in _COUNTERS.items()}
+        )
 
     def carry_on(self, counter: TableCounter) -> None:
         """Set the table's counters, to continue from another table's."""
-        counts.carry_on(self._rows, counter)
+        for name, at in _COUNTERS.items():
+            self._rows.arrays.counters[at] = getattr(counter, name)
 
     def upsert(self, fids: U64, weights: F32, state: F32, last_seen_s: U32) -> None:
         """Insert or overwrite full rows: weights float32[n, width] and state float32[n, state_width].
@@ -343,7 +356,9 @@ class Table:
 
     def stats(self) -> TableStats:
         """Return the table's counters and memory use."""
-        return counts.stats(self._rows, self.allocated_bytes)
+        return TableStats(
+            rows=len(self._rows), allocated_bytes=self.allocated_bytes, **asdict(self.counter())
+        )
 
     @property
     def allocated_bytes(self) -> int:

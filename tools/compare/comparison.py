@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.model.model import LayeredModel
+from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import learn_here
-from trilith.tools.compare.pruning import TrialPruner
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.tools.compare.trials import Trial
 

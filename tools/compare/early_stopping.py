@@ -8,18 +8,19 @@ intervals hold jointly at 99.9 % for all trials and both checks.
 2. At its rate of improvement between the checks, it would need an eight times longer stream to catch up.
 
 A slow starter that is gaining therefore continues. A trial that would overtake only after a long plateau is
-stopped; use --keep-all if you expect that.
+stopped; use --all if you expect that.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import threading
+from typing import TYPE_CHECKING, Protocol
 
 from trilith.tools.compare.blocks import BLOCKS
 from trilith.tools.compare.paired import loss_difference, mean_loss
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.tools.compare.blocks import Blocks
 
@@ -55,3 +56,62 @@ class EarlyStopping:
             for number, gap in self._gaps.items()
             if number in before and gap >= _DOUBLINGS * (before[number] - gap)
         ]
+
+
+class TrialMonitor(Protocol):
+    """A receiver of progress reports from all trials. Thread-safe."""
+
+    def record(self, number: int, blocks: Blocks) -> None:
+        """Report that a trial has reached a check, with all its blocks so far."""
+        ...
+
+    def end(self, number: int, *, at_end: bool) -> None:
+        """Report that a trial has ended. With `at_end`, it finished the stream and so reached every check."""
+        ...
+
+
+class TrialPruner:
+    """A TrialMonitor that stops losing trials early, unless `keep_all` is set.
+
+    on_stop: Called with the number of a trial to stop. Set it before training starts.
+    stopped: For each stopped trial, the blocks of all trials that were running then.
+    """
+
+    def __init__(self, settings: int, *, keep_all: bool) -> None:
+        self.on_stop: Callable[[int], object] = _nobody
+        self.stopped: dict[int, Mapping[int, Blocks]] = {}
+        self._rule = None if keep_all else EarlyStopping()
+        self._running = set(range(settings))
+        self._looks: dict[int, dict[int, Blocks]] = {}
+        self._judging = threading.Lock()
+
+    def record(self, number: int, blocks: Blocks) -> None:
+        """Record a trial's blocks. The last trial to reach a check triggers the decision."""
+        if self._rule is None:
+            return
+        with self._judging:
+            if number in self._running:
+                self._looks.setdefault(blocks.records, {})[number] = blocks
+                self._judge(self._rule)
+
+    def end(self, number: int, *, at_end: bool) -> None:
+        if at_end or self._rule is None:
+            return
+        with self._judging:
+            self._running.discard(number)
+            self._judge(self._rule)
+
+    def _judge(self, rule: EarlyStopping) -> None:
+        for records in sorted(self._looks):
+            known = {n: blocks for n, blocks in self._looks[records].items() if n in self._running}
+            if len(known) < len(self._running):
+                return
+            del self._looks[records]
+            for number in rule.look(known) if known else ():
+                self.stopped[number] = known
+                self._running.discard(number)
+                self.on_stop(number)
+
+
+def _nobody(number: int) -> None:
+    del number

@@ -5,7 +5,7 @@ the server forks a process and returns its PID.
 2. Learn gives a new process its trials. The process sends Opened when a trial first opens a stream.
 3. The command reads each stream once and sends Batches. Taken acknowledges each, which bounds the backlog.
 StreamEnd follows the last.
-4. Noted and TrialEnded report a trial's progress (tools.compare.pruning). Halt stops a trial.
+4. Noted and TrialEnded report a trial's progress (tools.compare.early_stopping). Halt stops a trial.
 5. Finished or TrialsFailed carries the outcome. The process exits when its channel closes.
 """
 

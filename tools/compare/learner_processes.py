@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
+    from trilith.tools.compare.early_stopping import TrialMonitor, TrialPruner
     from trilith.tools.compare.learner_server import LearnerServer
-    from trilith.tools.compare.pruning import TrialMonitor, TrialPruner
     from trilith.tools.compare.shared_batches import SharedTrialStream
     from trilith.tools.compare.trials import Trial, TrialOutcome
 

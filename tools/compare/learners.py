@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
     from trilith.model.batch import Batch
-    from trilith.tools.compare.pruning import TrialMonitor, TrialPruner
+    from trilith.tools.compare.early_stopping import TrialMonitor, TrialPruner
     from trilith.tools.compare.shared_batches import SharedTrialStream
     from trilith.tools.compare.trials import Trial
     from trilith.worker.stream.micro_batch import MicroBatch
