@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.call_threads import CallThreads
-    from trilith.base.rpc.tokens import Rejection, Tokens
+    from trilith.base.rpc.tokens import TokenRejection, Tokens
 
     Rejected = Callable[[str, grpc.StatusCode], None]
 
@@ -217,7 +217,7 @@ class Intake(grpc.ServerInterceptor):
             return grpc.stream_stream_rpc_method_handler(begin, None, serialize)
         return grpc.stream_stream_rpc_method_handler(stream, None, serialize)
 
-    def _turn_away(self, method: str, rejection: Rejection) -> grpc.RpcMethodHandler[Any, Any]:
+    def _turn_away(self, method: str, rejection: TokenRejection) -> grpc.RpcMethodHandler[Any, Any]:
         """Return a handler that rejects a call for an invalid token or an exceeded rate limit."""
 
         def reject(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:

@@ -50,7 +50,7 @@ class TokenSource:
 
 
 @dataclass(frozen=True, slots=True)
-class Rejection:
+class TokenRejection:
     """The reason for rejecting a call, and the seconds until a retry can succeed (None for never)."""
 
     why: str
@@ -86,7 +86,7 @@ class Tokens:
                 f"cannot read the token file {error.filename} ({error.strerror})"
             ) from error
 
-    def rejection(self, said: bytes) -> Rejection | None:
+    def rejection(self, said: bytes) -> TokenRejection | None:
         """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
@@ -94,7 +94,7 @@ class Tokens:
                 self._look(now_s)
             pace = self._paces.get(_digest(said))
             if pace is None:
-                return Rejection(
+                return TokenRejection(
                     "the token is wrong" if said else "a token is required, but none was sent"
                 )
             if pace.calls_per_s is None:
@@ -103,7 +103,7 @@ class Tokens:
             due_s = max(pace.due_s, now_s) + each_s
             early_s = due_s - now_s - max(_BURST_S, each_s)
             if early_s > _ROUNDING_S:
-                return Rejection(
+                return TokenRejection(
                     f"this token is limited to {pace.calls_per_s:g} calls per second; wait "
                     f"{early_s:.3f} s",
                     early_s,

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.joiner.process import JoinerProcess
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
     from trilith.job.plan import Plan
 
 # A failed joiner restarts from its last commit after this delay.
@@ -50,7 +50,7 @@ class ClosedLoop:
         self._append_to_topic = None if plan.open_topic is None else plan.open_topic()
 
     @property
-    def joining(self) -> JoinState | None:
+    def joining(self) -> JoinStatus | None:
         """The joiner's status, or None if the job has no joiner."""
         return None if self._plan.open_join is None else self._watch.state
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus, Problem
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.server import StatusPage
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import ShardStatus, TableStatus
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -52,7 +52,7 @@ class RunningJob:
         self,
         coordinator: Coordinator,
         incidents: Incidents,
-        joining: Callable[[], JoinState | None] = lambda: None,
+        joining: Callable[[], JoinStatus | None] = lambda: None,
         *,
         is_replaced: bool = False,
     ) -> None:

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
     from trilith.worker.heartbeat import WorkerHeartbeat
 
 # A batch takes a fraction of a second, and an idle source reports several times a second.
@@ -31,7 +31,7 @@ def of_learning(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def stalls(
-    phase: str, workers: Sequence[WorkerHeartbeat], joining: JoinState | None
+    phase: str, workers: Sequence[WorkerHeartbeat], joining: JoinStatus | None
 ) -> Iterator[Problem]:
     """Yield the stalls of these workers and this joiner, given the job's JobStatus.phase."""
     if phase in _LEARNING:
@@ -78,7 +78,7 @@ def _of_workers(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
         yield Problem("warning", text, guess, "learning")
 
 
-def _of_joining(joining: JoinState) -> Iterator[Problem]:
+def _of_joining(joining: JoinStatus) -> Iterator[Problem]:
     if joining.fault:
         text = f"Events are not being joined into examples: {joining.fault}"
         yield Problem("bad", text, "the joiner retries, and no data is lost", "joining")

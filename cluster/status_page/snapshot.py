@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.cluster.diagnosis import Underperformance
     from trilith.ingest.joiner.records import JoinCounts
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
@@ -53,7 +53,7 @@ class JobSnapshot:
     absent: Mapping[str, str] = field(default_factory=dict)
     leaders: Mapping[int, str] = field(default_factory=dict)
     standby_faults: Mapping[int, str] = field(default_factory=dict)
-    joining: JoinState | None = None
+    joining: JoinStatus | None = None
     is_replaced: bool = False
     lately: RequestCounts = field(default_factory=RequestCounts)
     underperformance: Underperformance | None = None

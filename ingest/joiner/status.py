@@ -14,7 +14,7 @@ _STEP_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class JoinState:
+class JoinStatus:
     """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled."""
 
     counts: JoinCounts | None = None
@@ -54,13 +54,13 @@ class JoinWatch:
         self._fault, self._moved_s = fault, None
 
     @property
-    def state(self) -> JoinState:
+    def state(self) -> JoinStatus:
         moved_s, now_s = self._moved_s, self._clock.monotonic_s()
         if moved_s is None:
-            return JoinState(self._counts, self._fault)
+            return JoinStatus(self._counts, self._fault)
         step_s, still_s = now_s - self._stepped_s, now_s - moved_s
         if step_s <= _STEP_S:
             step_s = 0.0
         if still_s <= self._timeout_s + self._held_back_s:
             still_s = 0.0
-        return JoinState(self._counts, self._fault, max(step_s, still_s))
+        return JoinStatus(self._counts, self._fault, max(step_s, still_s))

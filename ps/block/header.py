@@ -106,7 +106,7 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
     for name, change in block.filters.items():
         tables[name].admission.apply(change, replace=block.base)
     for name, counter in block.counters.items():
-        tables[name].carry_on(counter)
+        tables[name].restore_counters(counter)
     progress.follow(block)
     now_s = progress.now_s(block.event_ts_us)
     for table in tables.values():

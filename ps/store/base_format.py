@@ -50,7 +50,7 @@ _MAX_WIDTH = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class BaseSection:
+class BaseFileSection:
     """The location in a base file of one table's rows for the buckets [first_bucket, end_bucket)."""
 
     first_bucket: int
@@ -67,7 +67,7 @@ class BaseTable:
 
     width: int
     state_width: int
-    sections: tuple[BaseSection, ...] = ()
+    sections: tuple[BaseFileSection, ...] = ()
 
     @property
     def rows(self) -> int:
@@ -239,7 +239,7 @@ def _read_tables(found: object) -> Iterator[tuple[str, BaseTable]]:
             if end <= first:
                 raise ValueError(f"table {last!r} has the invalid bucket range [{first}, {end})")
             size = section_bytes(rows, table.width, table.state_width)
-            sections.append(BaseSection(first, end, rows, offset, size, _checksum(checksum)))
+            sections.append(BaseFileSection(first, end, rows, offset, size, _checksum(checksum)))
             offset += size
             first = end
         if first != BUCKETS:

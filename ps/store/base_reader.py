@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U8
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.store.base_format import BaseSection, BaseTable, Footer
+    from trilith.ps.store.base_format import BaseFileSection, BaseTable, Footer
     from trilith.ps.store.location import Location
 
 
@@ -59,7 +59,7 @@ class LoadedSection(NamedTuple):
     """A section in memory: its raw bytes, and its rows as writable views of those bytes."""
 
     table: str
-    section: BaseSection
+    section: BaseFileSection
     raw: U8
     rows: TableDelta
 
@@ -157,7 +157,7 @@ class BaseReader:
                 rows = in_buckets(rows, first_bucket, end_bucket)
             yield loaded.table, rows
 
-    def read_section(self, table: str, section: BaseSection, buffer: U8) -> LoadedSection:
+    def read_section(self, table: str, section: BaseFileSection, buffer: U8) -> LoadedSection:
         """Read and verify one section into the start of `buffer`, and return views of it."""
         raw = buffer[: section.size_bytes]
         what = f"buckets {section.first_bucket} to {section.end_bucket - 1} of table {table!r}"

@@ -13,7 +13,7 @@ from trilith.base.errors import ShapeError
 from trilith.ps.block.codec import encoded_parts
 from trilith.ps.block.header import header_of
 from trilith.ps.store import base_format
-from trilith.ps.store.base_format import BaseSection, BaseTable, Footer
+from trilith.ps.store.base_format import BaseFileSection, BaseTable, Footer
 from trilith.ps.store.names import base_name
 from trilith.ps.store.rows import BUCKETS
 
@@ -135,7 +135,9 @@ class BaseWriter:
     def _add(self, end_bucket: int, rows: int, begin: int, checksum: bytes) -> None:
         table = self._footer.tables[self._table]
         first = table.sections[-1].end_bucket if table.sections else 0
-        section = BaseSection(first, end_bucket, rows, begin, self.written_bytes - begin, checksum)
+        section = BaseFileSection(
+            first, end_bucket, rows, begin, self.written_bytes - begin, checksum
+        )
         self._footer.tables[self._table] = replace(table, sections=(*table.sections, section))
 
     def _write(self, part: bytes | memoryview, checksum: xxhash.xxh3_128 | None = None) -> None:

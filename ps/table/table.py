@@ -335,7 +335,7 @@ class Table:
             **{name: int(self._rows.arrays.counters[at]) for name, at in _COUNTERS.items()}
         )
 
-    def carry_on(self, counter: TableCounter) -> None:
+    def restore_counters(self, counter: TableCounter) -> None:
         """Set the table's counters, to continue from another table's."""
         for name, at in _COUNTERS.items():
             self._rows.arrays.counters[at] = getattr(counter, name)

@@ -78,7 +78,7 @@ def rebuilt(table: Table, change: TableDelta, *, base: bool, reader: Table) -> T
     reader.load(change, fresh=base)
     reader.admission.apply(counted, replace=base)
     reader.advance_clock(table.clock_s)
-    reader.carry_on(table.counter())
+    reader.restore_counters(table.counter())
     return reader
 
 

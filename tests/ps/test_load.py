@@ -159,7 +159,7 @@ def test_a_counter_is_carried_on() -> None:
     table.push(gradients(fids_of(range(10), slot=1)), now_s=0)
     table.expire(now_s=9, budget_rows=100)
     assert table.counter() == TableCounter(rows_admitted=10, rows_expired=10)
-    heir.carry_on(table.counter())
+    heir.restore_counters(table.counter())
     assert heir.counter() == table.counter()
     heir.push(gradients(fids_of(range(3))), now_s=9)
     assert heir.stats().rows_admitted == 13

@@ -31,7 +31,7 @@ _YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Examples:
+class ScoringExamples:
     """The n examples of a chunk in file order, of which m can be scored.
 
     rows, items: int64[n], each example's row in the chunk (ascending) and its 0-based index in that row's
@@ -98,7 +98,7 @@ class ExampleReader:
         """Return a key for each record that is equal within a slate."""
         return self._features.slate_keys(columns)
 
-    def examples_of(self, chunk: EventChunk) -> Examples:
+    def examples_of(self, chunk: EventChunk) -> ScoringExamples:
         """Return the examples of a chunk that holds whole slates. Raises FeatureError for a missing column."""
         times, mistimed = self._times(chunk.columns)
         columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
@@ -131,7 +131,7 @@ class ExampleReader:
                 times[usable] = earliest
                 extracted = self._features.extract(columns, times, requested=True)
         batch = Batch(extracted.size, extracted.columns, extracted.dense, times)
-        return Examples(
+        return ScoringExamples(
             columns=columns,
             rows=rows,
             items=np.arange(len(rows)) - np.searchsorted(rows, rows),

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.ingest.stream.events import EventChunk
     from trilith.tools.scoring.prediction_file import PredictionWriter
-    from trilith.tools.scoring.records import ExampleReader, Examples
+    from trilith.tools.scoring.records import ExampleReader, ScoringExamples
     from trilith.tools.scoring.scorers import Scorer
 
 RECORD, ITEM, REJECTED = "record", "item", "rejected"
@@ -99,7 +99,7 @@ def score_records(
 
 def _rows(
     chunk: EventChunk,
-    examples: Examples | None,
+    examples: ScoringExamples | None,
     answers: Sequence[str],
     scorer: Scorer,
     keep: Sequence[str],

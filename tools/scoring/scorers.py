@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.serving.client import PredictClient
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.prediction import Prediction
-    from trilith.tools.scoring.records import Examples
+    from trilith.tools.scoring.records import ScoringExamples
 
 
 class Scorer(Protocol):
@@ -29,7 +29,7 @@ class Scorer(Protocol):
     last: Prediction | None
     newest_event_ts_us: int
 
-    def score(self, examples: Examples) -> F32:
+    def score(self, examples: ScoringExamples) -> F32:
         """Score the usable examples as float32[m] or float32[m, labels]. Raises ServingError."""
         ...
 
@@ -42,7 +42,7 @@ class StoredScorer:
         self.newest_event_ts_us = predictor.replica.version().newest_event_ts_us
         self._predictor = predictor
 
-    def score(self, examples: Examples) -> F32:
+    def score(self, examples: ScoringExamples) -> F32:
         self.last = self._predictor.predict_examples(examples.batch, examples.slates)
         return _scores(self.last)
 
@@ -67,7 +67,7 @@ class ServedScorer:
         self._most = served.max_candidates
         self._model = served.name
 
-    def score(self, examples: Examples) -> F32:
+    def score(self, examples: ScoringExamples) -> F32:
         if examples.slates is None:
             parts = [
                 alike[begin : begin + self._most]
@@ -79,7 +79,7 @@ class ServedScorer:
         scores = np.concatenate([self._request(examples, part) for part in parts])
         return scores[np.argsort(np.concatenate(parts))]
 
-    def _alike(self, examples: Examples) -> list[I64]:
+    def _alike(self, examples: ScoringExamples) -> list[I64]:
         everything = np.arange(len(examples.usable))
         if not self._clocks or not len(everything):
             return [everything]
@@ -88,7 +88,7 @@ class ServedScorer:
         group = group.reshape(-1)
         return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
 
-    def _request(self, examples: Examples, part: I64) -> F32:
+    def _request(self, examples: ScoringExamples, part: I64) -> F32:
         """Predict some of the usable examples. Halve a request that is too large, or raise RunError if it is a slate."""
         if len(part) > self._most:
             raise _too_large(len(part), "serve.max_candidates")

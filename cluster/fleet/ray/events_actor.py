@@ -21,7 +21,7 @@ from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class EventsActor:
     def held(self) -> tuple[str, dict[str, float]]:
         return held_here(self._needs)
 
-    def joining(self) -> JoinState | None:
+    def joining(self) -> JoinStatus | None:
         """Return the joiner's status, or None if there is no joiner."""
         return self._loop.joining
 

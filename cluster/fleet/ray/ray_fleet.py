@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.placement import PlacementRequest
-    from trilith.ingest.joiner.status import JoinState
+    from trilith.ingest.joiner.status import JoinStatus
     from trilith.job.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
@@ -148,13 +148,13 @@ class RayFleet:
             self._watch.add(self._events)
             self._watch.start()
 
-    def joining(self) -> JoinState | None:
+    def joining(self) -> JoinStatus | None:
         """Return the joiner's status, or None if there is no joiner or it does not respond."""
         for member in self._events:
             if self._watch.fault_of(member) is not None:
                 continue  # the call would only time out
             with suppress(PsError):
-                found: JoinState | None = call(member.name, member.handle, "joining", _JOINED_S)
+                found: JoinStatus | None = call(member.name, member.handle, "joining", _JOINED_S)
                 return found
         return None
 

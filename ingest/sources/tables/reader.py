@@ -108,7 +108,7 @@ def without_skipped(chunk: EventChunk) -> EventChunk:
     )
 
 
-class TableRows:
+class LakeRows:
     """A reader of whole files in stored order, for comparing rows. All methods raise SourceError.
 
     select: The columns that the job reads.

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64, Bool
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
-    from trilith.ingest.sources.tables.reader import TableRows
+    from trilith.ingest.sources.tables.reader import LakeRows
 
     # One flag for each row of a file, or one for all of them.
     Mask = Bool | bool
@@ -43,7 +43,7 @@ class Rewrites:
     """
 
     def __init__(
-        self, table: LakeTable, rows: TableRows, position: Callable[[str], int | None]
+        self, table: LakeTable, rows: LakeRows, position: Callable[[str], int | None]
     ) -> None:
         self.history = CommitHistory(table, position)
         self._live = {file.partition: file for file in table.files}

@@ -14,9 +14,9 @@ from trilith.ingest.sources.fingerprint import parse_name
 from trilith.ingest.sources.parts import FilePart
 from trilith.ingest.sources.table_logs import ICEBERG_DATA
 from trilith.ingest.sources.tables.reader import (
+    LakeRows,
     LakeTableReader,
     MaskedFile,
-    TableRows,
     without_skipped,
 )
 from trilith.ingest.sources.tables.rewrites import Rewrites
@@ -133,7 +133,7 @@ class TableSource:
         self._read_as = {one: name for name in self._gone for one in _file_names(name)}
         self._read_as |= {self._own(name): name for name in learned}
         self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
-        self._rows = TableRows(table, self._select)
+        self._rows = LakeRows(table, self._select)
         self._rewrites = Rewrites(table, self._rows, self._position)
 
     def _position(self, name: str) -> int | None:

@@ -13,7 +13,7 @@ from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.ingest.joiner.status import JoinState
+from trilith.ingest.joiner.status import JoinStatus
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -82,11 +82,11 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
             "shard-0.1 is down: no answer for 3 s",
         ),
         (
-            lambda job: replace(job, joining=JoinState(fault="the disk is full")),
+            lambda job: replace(job, joining=JoinStatus(fault="the disk is full")),
             "Events are not being joined into examples: the disk is full",
         ),
         (
-            lambda job: replace(job, joining=JoinState(stalled_s=21.0)),
+            lambda job: replace(job, joining=JoinStatus(stalled_s=21.0)),
             "The joiner has produced no examples for 21 s",
         ),
         (
