@@ -1,4 +1,7 @@
-"""Foundations that know nothing about models: clock, errors, settings, redaction, the JIT and RPC servers."""
+"""Foundations that do not depend on models: time, errors, settings, kernel compilation and RPC servers.
+
+Interface: `arrays`, `clock`, `errors`, `formatting`, `redaction`, `section`, `units`, `jit` and `rpc`.
+"""
 
 from pathlib import Path
 

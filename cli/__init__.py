@@ -1,4 +1,7 @@
-"""The trilith command. Its modules import heavy libraries only when a command runs."""
+"""The trilith command. Its modules import heavy libraries only when a command runs.
+
+Interface: `main` is the entry point of the console script.
+"""
 
 import sys
 

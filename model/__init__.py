@@ -1,1 +1,4 @@
-"""Features and models: from an event to a batch, and from a batch to a probability."""
+"""Features and models, which turn events into batches, and batches into predictions.
+
+Interface: `features`, `models`, `model.Model`, `batch.Batch`, `assemble`, `event_time`, `fids` and `loss`.
+"""

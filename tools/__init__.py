@@ -1,1 +1,4 @@
-"""Offline and diagnostic tools: compare, report, load test, demo, scoring and evaluation."""
+"""Offline and diagnostic tools that the trilith command and the Python API run.
+
+Interface: `compare`, `demo`, `evaluation`, `load`, `report`, `scoring` and `stored_model`.
+"""

@@ -1,11 +1,7 @@
-"""Trilith: a parameter server for models that learn from a live stream and serve what they learned.
+"""Trilith: a parameter server that trains recommendation models on a live stream and serves them.
 
-import trilith
-
-job = trilith.Job("job.yaml")
-with job.serve() as loop:
-    answer = loop.predict({"user_id": 7}, [{"item_id": 1}, {"item_id": 2}])
-    loop.feedback(answer, item=1, action="click")
+Interface: `Job` trains and serves a model, `Loop` is a running job, and `Client` connects to a remote job. The
+docstrings of these classes have examples.
 """
 
 import sys

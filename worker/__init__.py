@@ -1,1 +1,4 @@
-"""The learning side: sources, batches, the trainer, progressive validation."""
+"""The training loop: batching, learners, progressive validation and the guard.
+
+Interface: `loop`, `batch_loop`, `heartbeat`, `errors`, `stream`, `metrics` and `guard`.
+"""

@@ -1,1 +1,4 @@
-"""Compile and cache numba kernels."""
+"""Compile and cache numba kernels.
+
+Interface: `decorators` defines kernels. `signatures` and `kernel_folder` support compiling them ahead of time.
+"""

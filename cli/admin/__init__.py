@@ -1,4 +1,7 @@
-"""The ps-admin command. Its modules import heavy libraries only when a command needs them."""
+"""The ps-admin command. Its modules import heavy libraries only when a command needs them.
+
+Interface: `main` is the entry point. The trilith command reuses `options`, `screen` and `session.Session`.
+"""
 
 import sys
 

@@ -1,5 +1,4 @@
-"""Operation of a running job, or of a store without its job: service, client, ps-admin.
+"""Operate a running job through the admin service, or a checkpoint store without its job.
 
-ps-admin ──► client ──gRPC──► service ──► AdminTarget (the job)
-    └──► offline ──► ps.store
+Interface: `client.AdminClient`, `server.AdminServer`, `job_target.JobTarget`, `offline` and `errors`.
 """

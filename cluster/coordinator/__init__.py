@@ -1,1 +1,4 @@
-"""Who leads which shard, who reads which partition, and what is a checkpoint."""
+"""The control plane, which elects shard leaders, assigns partitions and commits checkpoints.
+
+Interface: `coordinator.Coordinator` controls a `fleet.Fleet`. `status`, `reports` and `operations` serve admins.
+"""

@@ -1,1 +1,4 @@
-"""The page on which a running job shows how it stands, and the same figures for Prometheus."""
+"""The status page of a running job, and the same metrics for Prometheus.
+
+Interface: `server.StatusPage`, `snapshot.JobSnapshot`, `incidents.Incidents` and `health.problems_of`.
+"""

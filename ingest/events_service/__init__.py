@@ -1,1 +1,4 @@
-"""The events service: appends records that other processes send to the streams of an embedded log."""
+"""The events service, which appends records from other processes to the embedded event log.
+
+Interface: `client.EventsClient`, `server.EventsServer`, `served_log.ServedLogSource` and `settings`.
+"""

@@ -1,1 +1,4 @@
-"""The online joiner: impressions and actions become examples, exactly one for each impression."""
+"""The online joiner, which turns each impression and its actions into exactly one training example.
+
+Interface: `process.JoinerProcess` runs a `process.JoinPlan`. `spec` configures the join, and `status` monitors it.
+"""

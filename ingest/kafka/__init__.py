@@ -1,1 +1,4 @@
-"""Topics of a Kafka broker: consuming them as a source, and producing to them as a sink."""
+"""Read Kafka topics as sources, and write to them as sinks.
+
+Interface: `connection.KafkaTopic`, `source.KafkaTopicSource`, `shared_topic.SharedTopic` and `sink.KafkaSink`.
+"""

@@ -1,1 +1,4 @@
-"""The embedded log: streams of records as folders of segments, with one writer and many readers each."""
+"""The embedded event log. Each stream is a directory of segments, with one writer and many readers.
+
+Interface: `streams.LogStreams`, `writer.LogWriter`, `reader.LogReader` and `retention`.
+"""

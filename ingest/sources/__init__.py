@@ -1,1 +1,4 @@
-"""Sources: replayable streams of events with offsets, read from files or generated."""
+"""Replayable event sources, which read files, tables or the event log, or generate synthetic data.
+
+Interface: `file_source.FileSource`, `log_source.LogSource`, `files`, `passes`, `staged`, `synthetic` and `tables`.
+"""

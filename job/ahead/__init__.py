@@ -1,1 +1,4 @@
-"""Kernels ahead of time: what `trilith warm-up` compiles, where there is nothing of a job but its file."""
+"""Compile a job's kernels ahead of time from its job file alone, for the warm-up command.
+
+Interface: `compiling.compile_ahead` and `standalone_plan.standalone_plan_of`.
+"""

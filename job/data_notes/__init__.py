@@ -1,1 +1,4 @@
-"""What is noteworthy of a job's data before anything is learned from it: told by train, serve and validate."""
+"""Detect likely problems in a job's data before training, for the train, serve and validate commands.
+
+Interface: `notes.data_notes` and `ids.IdSample`.
+"""

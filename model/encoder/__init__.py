@@ -1,1 +1,4 @@
-"""Sentence encoders: their files, the steps that they declare, and running them (ADR 0082)."""
+"""Locate, load and run the sentence encoders of text features (ADR 0082).
+
+Interface: `files.EncoderSpec`, `files.encoder_files` and `text_encoder.TextEncoder`.
+"""

@@ -1,4 +1,7 @@
-"""Features: how raw columns become fids and dense inputs, the same in training and serving."""
+"""Convert raw columns to feature IDs and dense inputs, identically in training and serving.
+
+Interface: `FeatureSpec`, `FeatureLayout`, `enricher.Enricher`, and the registries `KINDS` and `ENRICHERS`.
+"""
 
 from collections.abc import Callable, Mapping
 

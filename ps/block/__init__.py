@@ -1,1 +1,4 @@
-"""Blocks: what one epoch changed in one shard, as objects, as bytes and as a log."""
+"""Blocks, each of which holds the changes to one shard in one sync epoch.
+
+Interface: `block.Block`, `block.Cursor`, `log.BlockLog`, `merge.merge_blocks`, `header` and `codec`.
+"""

@@ -1,4 +1,7 @@
-"""Optimizers: frozen specs for the update kernels in ps.kernels.optimize."""
+"""Optimizers, as immutable specs for the update kernels in ps.kernels.optimize.
+
+Interface: `Optimizer` and its subclasses, the registry `OPTIMIZERS`, and `optimizer_from_mapping`.
+"""
 
 from trilith.ps.kernels.optimize import HYPER_WIDTH
 from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad

@@ -1,1 +1,4 @@
-"""What the process of a shard does around it: serve, seal, save, follow, take over."""
+"""The shard server, which adds concurrent access, sealing, saving, replication and failover to a shard.
+
+Interface: `shard_server.ShardServer`, `port.ShardPort` and `local_shard.LocalShard`.
+"""

@@ -1,7 +1,4 @@
-"""The block store: sealed epochs, bases and checkpoints in a folder or at any fsspec URL.
+"""The checkpoint store, which keeps blocks, base snapshots and manifests in a directory or at an fsspec URL.
 
-shard ──► writer ───► blocks/ ─┐
-                               ├─► commits/ (manifests: one a checkpoint, written last)
-          compaction ─► bases/ ┘       │
-                                       └─► catalog ──► restore ──► any number of shards
+Interface: `opening.open_location`, `writer.StoreWriter`, `catalog.CheckpointCatalog`, `manifest` and `resume`.
 """

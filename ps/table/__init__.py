@@ -1,4 +1,7 @@
-"""The collisionless table: rows of one shape by fid, growing without moving, freed rows reused."""
+"""The collisionless embedding table, which grows without moving rows and reuses freed rows.
+
+Interface: `Table`, `TableSpec` and `SlotPolicy`.
+"""
 
 from __future__ import annotations
 

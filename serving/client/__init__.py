@@ -1,4 +1,7 @@
-"""The client of the Predict service."""
+"""The client of the Predict service.
+
+Interface: `PredictClient` and `RetrySettings`.
+"""
 
 from trilith.serving.client.predict_client import PredictClient, RetrySettings
 

@@ -1,1 +1,4 @@
-"""Exploration: showing what the model is unsure of now and then, with the probability of having done so."""
+"""Exploration policies, which sometimes show uncertain items and report the probability of each choice.
+
+Interface: `policies.Explore`, `policies.choose`, `messages` and `uncertainty`.
+"""

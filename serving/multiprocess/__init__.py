@@ -1,1 +1,4 @@
-"""Serve one replica from several processes."""
+"""Serve one replica from several processes.
+
+Interface: `process_pool.MultiprocessServer` and `early_fork.fork_early`.
+"""

@@ -1,1 +1,4 @@
-"""The best of all items: a catalog of what each is worth to whom, a search in it, and the whole model for the shortlist (ADR 0062)."""
+"""Top-k retrieval: search the item catalog, and rank the shortlist with the full model (ADR 0062).
+
+Interface: `recommender.Recommender`. `messages` defines the filters and results.
+"""

@@ -1,4 +1,7 @@
-"""Keep a read-only copy of the model up to date."""
+"""Keep a read-only copy of the model up to date.
+
+Interface: `replica.Replica`, `served_blocks.replica_of`, `replication`, `weights`, `row_store` and `freshness`.
+"""
 
 from typing import TYPE_CHECKING
 

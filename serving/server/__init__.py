@@ -1,4 +1,7 @@
-"""The Predict service over gRPC and HTTP."""
+"""The Predict service over gRPC and HTTP.
+
+Interface: `server.PredictServer`, `handlers.ModelHandlers`, `served_models`, `impressions` and `metrics`.
+"""
 
 from typing import TYPE_CHECKING
 

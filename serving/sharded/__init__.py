@@ -1,1 +1,4 @@
-"""Serve a model that is split across machines."""
+"""Serve a model that is split across machines.
+
+Interface: `part.Part`, `other_parts.OtherParts`, `part_client.PartClient` and `rows_service.RowsServer`.
+"""

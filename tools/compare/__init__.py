@@ -1,1 +1,4 @@
-"""Several settings of a job on one stream: compared by the same examples, and searched for the best."""
+"""Compare several configurations of a job on the same examples, and search for the best configuration.
+
+Interface: `comparison.compare`, `tuning.tune`, `configurations`, `findings` and `page`.
+"""

@@ -1,1 +1,4 @@
-"""The demo: stream, training, sync, two replicas and real gRPC calls, in one process, in a minute."""
+"""The demo, which trains on a synthetic stream and serves gRPC requests in one process.
+
+Interface: `job.demo_plan`, `run.run_demo`, `summary.summarize` and `page.demo_page`.
+"""

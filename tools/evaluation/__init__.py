@@ -1,1 +1,4 @@
-"""What other policies would have brought, by the log of one that explored."""
+"""Off-policy evaluation, which estimates the reward of other policies from an exploration log.
+
+Interface: `choice_log.read_choices` and `estimates.estimate`.
+"""

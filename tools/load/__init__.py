@@ -1,1 +1,4 @@
-"""Load tests: requests at a given rate to running servers, and their latency."""
+"""Load tests, which send requests to running servers at a given rate and measure their latency.
+
+Interface: `open_loop.load_servers`, `ramp.ramp`, `request_log`, `synthetic`, `summary` and `page`.
+"""

@@ -1,4 +1,7 @@
-"""Reports: one HTML file with figures and charts that loads nothing."""
+"""Render self-contained HTML reports with metrics and charts.
+
+Interface: `Page`, `render_page`, `RunHistory`, `charts` and `intervals`.
+"""
 
 from trilith.tools.report.charts import (
     Band,

@@ -1,1 +1,4 @@
-"""Scoring: a file of records in, a file of predictions out."""
+"""Batch inference, which reads a file of records and writes a file of predictions.
+
+Interface: `score`, `scorers.Scorer`, `records.ExampleReader` and `prediction_file`.
+"""

@@ -1,1 +1,4 @@
-"""What `import trilith` gives: jobs, the running loop, and clients, for programs in Python."""
+"""The public Python API, which the trilith package exports.
+
+Interface: `job.Job`, `loop.Loop` and `client.Client`.
+"""

@@ -1,1 +1,4 @@
-"""The documented import path of `EventsClient`. The events service is in `ingest.events_service`."""
+"""The documented import path of EventsClient. The events service itself is in ingest.events_service.
+
+Interface: `client`.
+"""

@@ -1,1 +1,4 @@
-"""The guard: windows of event time in, a verdict out; bad data is noticed before users see what it taught."""
+"""The guard, which checks each window of event time and keeps weights trained on bad data out of serving.
+
+Interface: `guard.Guard`, `observer.StreamObserver`, `windows.GuardWindows` and `settings.GuardSection`.
+"""

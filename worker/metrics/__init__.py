@@ -1,1 +1,4 @@
-"""Progressive validation: every prediction is scored before its example is learned."""
+"""Progressive validation, which scores each prediction before the model trains on its example.
+
+Interface: `progressive.ProgressiveMetrics`, `summary.MetricSummary`, `spec.MetricsSpec`, `heads` and `sums`.
+"""

@@ -1,1 +1,4 @@
-"""The stream of a worker: partitions merged by event time, cut into batches, prepared for learning."""
+"""Merge a worker's partitions by event time, split them into batches, and prepare the batches for training.
+
+Interface: `reader.StreamReader`, `micro_batch.MicroBatch`, `preparation.prepare` and `shared_stream.SharedStream`.
+"""

@@ -1,7 +1,6 @@
-"""Work on a store without its job: reading it at any time, changing it while no job runs.
+"""Inspect a checkpoint store at any time, and modify it under its lease while no job runs.
 
-cli.admin ──► store (which job writes to it? what is in it?) ──► ps.store
-                        └──► changes (each under the store's lease): reshard, prune, export
+Interface: `OfflineStore` performs the operations, and `reports` defines their results.
 """
 
 from trilith.cluster.admin.offline.store import OfflineStore

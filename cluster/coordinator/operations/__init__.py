@@ -1,1 +1,4 @@
-"""What an operator has a job on many processes do, one module for each."""
+"""Operations on a running job, with one module for each operation.
+
+Interface: `failover`, `guard`, `inspection`, `models`, `resharding`, `rollback` and `snapshot`.
+"""

@@ -1,1 +1,4 @@
-"""The fleet of one process: shard servers, workers and replicas are called directly."""
+"""Run a job in one process, in which shard servers, workers and replicas call each other directly.
+
+Interface: `run.LocalRun` runs a job. `waiting.WaitingProcess` serves until the store's lease is free.
+"""

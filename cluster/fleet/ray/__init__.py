@@ -1,1 +1,4 @@
-"""A job's processes on a Ray cluster: placed, started, watched, and ended."""
+"""Place, start, monitor and stop a job's processes on a Ray cluster.
+
+Interface: `launch`, `cluster_run.ClusterRun`, `shipping.JobText` and `report.JobResult`.
+"""
