@@ -58,7 +58,7 @@ def _opened(file: int) -> Any:
         at = _aligned(at)
         parts.append(whole[at : at + size])
         at += size
-    return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301  # from a process of ours
+    return pickle.loads(parts[0], buffers=parts[1:])  # noqa: S301  # sent by another Trilith process
 
 
 def _aligned(at: int) -> int:

@@ -118,7 +118,7 @@ def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | No
     def run() -> None:
         try:
             done.set_result(compile_all())
-        except BaseException as error:  # noqa: BLE001  # raised to whoever waits
+        except BaseException as error:  # noqa: BLE001  # re-raised in the waiting thread
             done.set_exception(error)
 
     threading.Thread(target=run, name="compile", daemon=True).start()

@@ -239,7 +239,7 @@ def _topics(
     from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
     kafka = section.kafka
-    assert kafka is not None  # noqa: S101  # who calls this has looked
+    assert kafka is not None  # noqa: S101  # the caller has checked
     settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
     view = KafkaView(
         kafka.payload,

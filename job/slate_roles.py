@@ -113,7 +113,7 @@ def _observed_roles(
         shared = [one.name for one in known if one.name not in items]
         return SlateRoles(tuple(items), tuple(shared), next(iter(shared), None))
     wanted = [one for one in known if one.columns]
-    assert page is not None  # noqa: S101  # pages come from lists or from a column
+    assert page is not None  # noqa: S101  # slates come from lists or from a column
     columns = tuple(dict.fromkeys([*(name for one in wanted for name in one.columns), page]))
     records = first_records(columns)
     if records is None or records.num_rows < 2:

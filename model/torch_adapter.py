@@ -1,4 +1,4 @@
-"""A torch.nn.Module as a model, for programs that make their plans by hand. Job files have model.models.pytorch."""
+"""Wrap a torch.nn.Module as a model, for plans that are built in Python. Job files use model.models.pytorch."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class TorchModel:
     embeddings: feature -> float32[n, dim], pooled for multi-valued features; dense: float32[n,
     dense_width]; logits: float32[n] or [n, 1]. The module's parameters are the dense variables,
     under their own names; forward replaces their values by those of its inputs. A module with
-    buffers (batch norm's averages) is refused, because buffers are not variables and would not be
+    buffers (batch norm's averages) is rejected, because buffers are not variables and would not be
     saved.
     """
 

@@ -63,7 +63,7 @@ class WorkerActor:
         run_behind_serving()
         try:
             self._loop.run(self._stop)
-        except BaseException as error:  # noqa: BLE001  told to whoever stays
+        except BaseException as error:  # noqa: BLE001  saved and reported later
             self._error = error
         finally:
             self._stop.set()

@@ -52,7 +52,7 @@ class WorkerHeartbeat:
     process: A random ID that changes whenever the worker's process starts.
     generation: The generation of the current assignment, if any.
     state, counted: The metrics under this assignment (and earlier, if `continues`), and their positions.
-    barrier, answered: The barrier at which the worker is paused, and the latest state_request served.
+    barrier, responded: The barrier at which the worker is paused, and the latest state_request served.
     suspects: The shards that do not respond.
     stages: Total seconds by stage (read, pull, compute, push, wait).
     error, unread: Why the worker failed, which stops the job, and why its source is currently unreadable.

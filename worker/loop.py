@@ -285,7 +285,7 @@ class WorkerLoop:
                 self._fail(error)
             else:
                 self._pause(stream, seen, [])
-        except Exception as error:  # noqa: BLE001  whatever it is, the coordinator is told
+        except Exception as error:  # noqa: BLE001  reported to the coordinator
             self._fail(error)
 
     def _pause(self, stream: AssignedStream, seen: int, suspects: list[int]) -> None:

@@ -103,7 +103,7 @@ class NewCall:
                     finished, callbacks = _server._possibly_finish_call(state, token)  # noqa: SLF001
                     is_cancelled = state.client is _server._CANCELLED  # noqa: SLF001
                 arrived(body, is_cancelled=is_cancelled)
-            except Exception as error:  # noqa: BLE001  # whoever is told sees to it
+            except Exception as error:  # noqa: BLE001  # the callback handles it
                 failed(error)
             return finished, callbacks
 

@@ -219,7 +219,7 @@ class HttpIntake:
                     call.body = as_utf8(call.body, call.charset)
             found = endpoint.work(call)
             self._backlog.responded()
-        except Exception as error:  # noqa: BLE001  # raised to whoever awaits the answer
+        except Exception as error:  # noqa: BLE001  # re-raised in the awaiting task
             found = error
         try:
             respond.get_loop().call_soon_threadsafe(_settle, respond, found)

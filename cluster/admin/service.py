@@ -261,7 +261,7 @@ class AdminService(pb_grpc.AdminServicer):
         """Run the work for an authorized caller, and convert any error to a gRPC status."""
         try:
             if not context.is_active():
-                raise _DeadlineError  # noqa: TRY301  # all refusals are handled below
+                raise _DeadlineError  # noqa: TRY301  # all rejections are handled below
             return work()
         except _DeadlineError:
             code, message = (

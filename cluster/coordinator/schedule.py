@@ -112,6 +112,6 @@ class Schedule:
             # The state only grows, so retrying cannot help and the job must end.
             self.state_error = error
             return str(error)
-        except Exception as error:  # noqa: BLE001  # told, and tried again
+        except Exception as error:  # noqa: BLE001  # reported and retried
             return f"{type(error).__name__}: {error}"
         return None

@@ -89,7 +89,7 @@ class Supervisor:
                 do()
             except PsError as error:
                 fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
-            except Exception as error:  # noqa: BLE001  # told, and tried again
+            except Exception as error:  # noqa: BLE001  # reported and retried
                 fault = f"supervision: {type(error).__name__}: {error}"
             if fault is not None and fault != reported:
                 job.notify(fault)

@@ -30,7 +30,7 @@ class WarmStart:
     """A planned warm start.
 
     plan: Uses the source model's feature slots. manifest: The source checkpoint.
-    reset: The names that are not copied. told: Log lines that describe what is copied.
+    reset: The names that are not copied. reported: Log lines that describe what is copied.
     """
 
     plan: Plan

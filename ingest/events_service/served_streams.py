@@ -25,7 +25,7 @@ _MOST_BYTES = 4 << 20
 
 
 class ServedStreams:
-    """A reader of the durable records in a folder of streams, whoever wrote them. Thread-safe."""
+    """A reader of the durable records in a folder of streams, from any writer. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

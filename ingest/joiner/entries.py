@@ -52,7 +52,7 @@ class JoinEntries:
 
     shown_us, segments, places: The impression's event time (or NOT_SHOWN) and where its columns are stored.
     phase: WAITING for its example, WRITTEN and open to corrections, or ENDED.
-    told, tallied: Bit masks of the labels that were written as corrections, and of those already counted.
+    reported, tallied: Bit masks of the labels that were written as corrections, and of those already counted.
     """
 
     def __init__(self) -> None:

@@ -25,7 +25,7 @@ class JoinStatus:
 class JoinWatch:
     """A stall detector that the joiner's thread updates between steps and other threads read.
 
-    The watermark may stand still while a partition is awaited, and after a pause for the length of the pause.
+    The watermark may stall while a partition is awaited, and after a pause for the length of the pause.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -38,7 +38,7 @@ class JoinWatch:
         self._stepped_s = self._held_back_s = 0.0
 
     def begin(self, timeout_s: float) -> None:
-        """Record that joining has started. `timeout_s` is how long the watermark may stand still."""
+        """Record that joining has started. `timeout_s` is how long the watermark may stall."""
         self._fault, self._timeout_s = "", timeout_s
         self._moved_s = self._stepped_s = self._clock.monotonic_s()
 

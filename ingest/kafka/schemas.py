@@ -190,7 +190,7 @@ def _begun(ask: Callable[[], Any]) -> Future[Any]:
     def run() -> None:
         try:
             respond.set_result(ask())
-        except Exception as error:  # noqa: BLE001  # raised to whoever takes the answer
+        except Exception as error:  # noqa: BLE001  # re-raised when the result is read
             respond.set_exception(error)
 
     threading.Thread(target=run, name="registry", daemon=True).start()

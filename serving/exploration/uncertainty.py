@@ -71,7 +71,7 @@ def _gains(dense: Mapping[str, F32], fields: int) -> F64:
 
 
 def _prior_variance(made: StoreFactory, fields: int) -> float:
-    assert isinstance(made, TableStores)  # noqa: S101  # serving.row_store.stores_of makes no others
+    assert isinstance(made, TableStores)  # noqa: S101  # stores_of() returns only this type
     return made.table.spec.optimizer.prior_variance(fields)
 
 

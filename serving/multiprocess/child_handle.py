@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ServingProcess:
-    """A request-serving process. known: The shared-memory segments it has received. told: The shard set last
-    sent to it. heard_s: The stopwatch time of its last message, or None while one is being handled.
+    """A request-serving process. known: The shared-memory segments it has received. reported: The last
+    shard set sent to it. heard_s: The stopwatch time of its last message, or None while one is being handled.
     """
 
     pid: int

@@ -66,7 +66,7 @@ def with_evidence(
         rows = tables.get(name)
         if rows is not None:
             evidence = spec.optimizer.evidence(rows.state)
-            assert evidence is not None  # noqa: S101  # evidence_table() has seen to it
+            assert evidence is not None  # noqa: S101  # evidence_table() ensures this
             found[evidence_of(name)] = replace(
                 rows, weights=evidence[:, None], state=rows.state[:, :0]
             )

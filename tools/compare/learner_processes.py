@@ -242,7 +242,7 @@ class _Part:
                         return
                 if not self.send(parcel):
                     return
-        except Exception as failure:  # noqa: BLE001  raised to all who learn from it
+        except Exception as failure:  # noqa: BLE001  re-raised in every learner
             error = portable(failure)
         finally:
             stream.leave(follower)

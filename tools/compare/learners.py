@@ -169,7 +169,7 @@ class _Learner:
     def _learn(self) -> None:
         try:
             self._progress = self._run.run(self._stop)
-        except Exception as error:  # noqa: BLE001  told with the figures of all
+        except Exception as error:  # noqa: BLE001  reported with the results
             self._error = error
             self._progress = self._run.progress()
         finally:

@@ -56,5 +56,5 @@ class IterableEvents:
     def _run(self) -> None:
         try:
             self.write(at_once=1)
-        except Exception as error:  # noqa: BLE001  # raised to whoever runs the loop
+        except Exception as error:  # noqa: BLE001  # re-raised in the thread that runs the loop
             self.error = error

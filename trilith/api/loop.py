@@ -141,7 +141,7 @@ class Loop(Client):
     def _train(self) -> None:
         try:
             self._run.run(self._stop, hold=True)
-        except BaseException as error:  # noqa: BLE001  # raised to whoever asks next
+        except BaseException as error:  # noqa: BLE001  # re-raised by the next call
             self._failure = error
 
     def _check(self) -> None:

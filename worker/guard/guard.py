@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.worker.guard.window_metrics import WindowMetrics
 
 # An alarm requires a change above all of these: multiples of the sampling noise, of the spread of recent
-# windows, and of the largest change in a good window, and the metric's minimum change (figures.py).
+# windows, and of the largest change in a good window, and the metric's minimum change (window_metrics.py).
 _BY_CHANCE = 6.0
 _BY_SPREAD = 8.0
 _BY_LARGEST = 1.25

@@ -39,7 +39,7 @@ _ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
 class GuardBaseline:
     """The baseline learned from good windows. Plain arrays have one float64 per metric.
 
-    figures, examples: Seasonal baselines of the metrics and the example count. largest: Largest deviations.
+    metrics, examples: Seasonal baselines of the metrics and the example count. largest: Largest deviations.
     ages_s: The event time for which each metric is known. spread: The robust deviation of recent windows.
     units: The unit of a change. For means, it is the typical deviation within a window.
     scatter: The variance between neighboring windows over the sampling variance. noise: The latest window's.

@@ -122,7 +122,7 @@ class StreamReader:
         Records that some shard has applied but that can no longer be read are rejected. Raises
         ingest.errors.SourceError for an unreadable partition after the others have ended.
 
-        partitions, standings: The partitions in tie-breaking order, and each shard's positions (0 if absent).
+        partitions, states: The partitions in tie-breaking order, and each shard's positions (0 if absent).
         place, stop: The stream positions at which to start counting and at which to end.
         only_uneven: Read only the records that some shards have applied and others have not.
         """

@@ -92,7 +92,7 @@ class LocalWorker:
     def _run(self, on_end: threading.Condition) -> None:
         try:
             self.loop.run(self._stop)
-        except BaseException as error:  # noqa: BLE001  # raised to whoever waits for the job
+        except BaseException as error:  # noqa: BLE001  # re-raised in the waiting thread
             self.error = error
         finally:
             with on_end:

@@ -41,7 +41,7 @@ class ClusterRun:
 
     attached: The job was already running. has_begun: Training has started. failed: It failed to start.
     ended_elsewhere: Another command stopped the job gracefully and will remove its processes.
-    say, step: Receive messages for the user, and startup steps.
+    notify, step: Receive messages for the user, and startup steps.
     """
 
     def __init__(
