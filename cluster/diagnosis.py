@@ -34,7 +34,7 @@ class Underperformance(NamedTuple):
 def underperformance(
     metrics: ProgressiveMetrics, skew: WorkerSkew, plan: Plan, *, in_one_process: bool
 ) -> Underperformance | None:
-    """Return a report if the model has been worse than the base-rate baseline for long, else None."""
+    """Return a report if the model's loss has stayed above the base-rate baseline, else None."""
     total, recent = metrics.totals(), []
     for window in reversed(metrics.latest_windows(_MOST_WINDOWS)):
         recent.append(window)

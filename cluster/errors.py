@@ -18,7 +18,7 @@ class RunError(ClusterError):
 
 
 class UnsavedError(RunError):
-    """A run could not save its last updates, so the next run trains on those records again."""
+    """A run could not save its last updates. The next run trains again on the unsaved records."""
 
 
 class ClusterUnreachableError(ClusterError):
@@ -118,7 +118,7 @@ class NotReplacedError(ClusterError):
 
 
 class ReplacedError(RunError):
-    """Another command replaced the run that this command was following. This command must not stop the job."""
+    """Another command replaced the run that this command was monitoring. The new run must be left running."""
 
     def __init__(self, job: str) -> None:
         self.job = job

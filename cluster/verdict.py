@@ -1,4 +1,4 @@
-"""Summarize in words whether a model beats the base-rate baseline and ranking by recent clicks."""
+"""Summarize in words whether a model beats the base-rate and popularity baselines."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ _LEAST_COMPARED = 500
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A short assessment of a model. `good` is None if the result is mixed or cannot be judged."""
+    """A one-line assessment of model quality. `good` is None if the result is mixed or cannot be judged."""
 
     good: bool | None
     text: str
 
 
 def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
-    """Merge the latest windows that hold at least half of the examples. Return None if that takes all
-    windows.
+    """Return the combined metrics of the most recent time windows that cover half of the examples.
 
-    A new model predicts poorly at first, so its total understates its current quality.
+    Returns None if that needs all windows. Recent metrics matter because a new model predicts poorly at
+    first.
     """
     wanted = sum(window.metrics.examples for window in windows) / 2
     first, found = len(windows), 0
@@ -83,7 +83,7 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
-    """Return the verdict on all metrics. It is good only if the model also beats the ranking baseline."""
+    """Assess model quality. A good model must beat both the base-rate and the popularity baseline."""
     total = metrics.totals()
     verdict, plain = judge(total, latest_half(metrics.windows())), metrics.plain_order()
     ranking = metrics.ranking()
@@ -158,7 +158,7 @@ CAPTION = "The error is the log loss for binary labels, and the root mean square
 
 
 def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
-    """Return each label's metrics and verdict, or nothing if the model has a single label."""
+    """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
         verdict = verdict_on(own)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class WorkerSkew(NamedTuple):
-    """How far a job's workers are from training like a single one. See ShardStatus."""
+    """Measures of how far parallel workers are out of sync. See ShardStatus for the fields."""
 
     gradient_delay: float = 0.0
     event_time_spread_s: float = 0.0
@@ -27,7 +27,7 @@ class WorkerSkew(NamedTuple):
         )
 
     def shown(self) -> list[tuple[str, str]]:
-        """Return labels and formatted values; none for a job with one worker and no staleness."""
+        """Return (label, value) pairs for display, or an empty list if all values are zero."""
         if not any(self):
             return []
         behind = [("batches without statistics", f"{self.batches_behind:,}")]

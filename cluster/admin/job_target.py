@@ -55,7 +55,7 @@ _LONG_TURN_S = 600.0
 
 
 class JobTarget:
-    """The AdminTarget of a running coordinator. Pauses do not outlive the coordinator."""
+    """Runs admin commands on a job's coordinator. A coordinator restart clears any pause."""
 
     def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
         self._coordinator = coordinator
@@ -167,7 +167,7 @@ class JobTarget:
         )
 
     def pause(self, what: Pausable) -> None:
-        """Pause without blocking. Workers stop after finishing their batches in flight."""
+        """Pause training or publishing, without blocking. Workers first finish their batches in flight."""
 
         def pause() -> None:
             with self._pausing:
@@ -260,7 +260,6 @@ class JobTarget:
         return models.list_models(self._coordinator, scored=False)
 
     def _store(self, requested: str) -> CheckpointStore:
-        """Return the job's checkpoint store. Raises NoStoreError."""
         self._must_run(requested)
         return self._job.store.checkpoints(requested)
 
@@ -279,10 +278,11 @@ class JobTarget:
         state: str | None = None,
         first: Callable[[RunningOperation], None] = lambda _: None,
     ) -> T:
-        """Run an operation and log its result.
+        """Run an admin operation and log its result.
 
-        is_alone: Exclude other operations that change the job, and report `state` in the status meanwhile.
-        is_single: See Operations.begun().
+        is_alone: Lock out other operations that change the job, and report `state` as the job's state
+            meanwhile.
+        is_single: Reject the operation if another of the same kind is in flight.
         first: Validates the request before the operation waits for the lock.
         """
         self._must_run(name)

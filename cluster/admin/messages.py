@@ -101,7 +101,10 @@ class ReportCodec:
         described = message.DESCRIPTOR.fields_by_name
         self._names = [field.name for field in fields(report)]
         if unpaired := set(self._names) ^ set(described):
-            raise TypeError(f"{report.__name__} and its message differ in {sorted(unpaired)}")
+            raise TypeError(
+                f"{report.__name__} and its protobuf message must have the same fields, but differ in "
+                f"{sorted(unpaired)}"
+            )
         self._values = attrgetter(*self._names)
         # Precompute which fields are optional and which need converting, with their positions.
         rules = [(place, name, *_rule(described[name])) for place, name in enumerate(self._names)]

@@ -1,4 +1,4 @@
-"""The gRPC server of a job's admin service. It requires a token and TLS unless it is on loopback."""
+"""The gRPC server of a job's admin service. Non-loopback addresses require a token and TLS."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class AdminServer:
 
     @property
     def address(self) -> str:
-        """The host:port for ps-admin. Uses the machine's name if listening on all addresses."""
+        """The host:port that ps-admin connects to. The host is the machine's name if bound to all addresses."""
         if self._server.port is None:
             raise AdminStartError(_NOT_STARTED)
         return self._server.address

@@ -42,10 +42,10 @@ class _DeadlineError(Exception):
 
 
 class AdminService(pb_grpc.AdminServicer):
-    """Forwards gRPC calls to a job. Thread-safe.
+    """The gRPC servicer that forwards admin requests to a job. Thread-safe.
 
-    The job decides which operations may overlap. Their number is limited so that a status call always finds a
-    free thread. An operation runs to completion unless it is cancelled, even if its caller leaves.
+    Concurrent operations are limited so that status requests always find a free thread. An operation runs to
+    completion unless it is canceled, even if the client disconnects.
     """
 
     def __init__(
@@ -213,7 +213,7 @@ class AdminService(pb_grpc.AdminServicer):
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
     ) -> pb.Models:
-        """List or change the served models. Does not wait for other operations, as it may be urgent."""
+        """List or change the served models, without waiting for other admin operations."""
         change = request.WhichOneof("change")
 
         def work() -> pb.Models:
@@ -258,7 +258,7 @@ class AdminService(pb_grpc.AdminServicer):
     def _respond(
         self, name: str, context: grpc.ServicerContext, work: Callable[[], _Response]
     ) -> _Response:
-        """Run the work for an authorized caller, and convert any error to a gRPC status."""
+        """Run a request handler, and convert any error to a gRPC status."""
         try:
             if not context.is_active():
                 raise _DeadlineError  # noqa: TRY301  # all rejections are handled below
@@ -308,4 +308,4 @@ def _serve_models(job: AdminTarget, request: pb.ServeModelsRequest) -> list[Serv
 
 def _abort(context: grpc.ServicerContext, code: grpc.StatusCode, message: str) -> NoReturn:
     context.abort(code, shortened(message))
-    raise AssertionError("abort raises")
+    raise AssertionError("context.abort() returned instead of raising an exception")

@@ -47,13 +47,13 @@ class AdminTarget(Protocol):
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
-        """Look up a feature ID in one table or in all tables. `feature` overrides the ID's slot."""
+        """Look up a feature ID in one table or in all tables. `feature` names the ID's feature."""
         ...
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        """Summarize a slot, given by number or feature name, with up to `rows` of its rows per table."""
+        """Summarize a feature's embeddings, with up to `rows` per table. `slot` is its number or name."""
         ...
 
     def checkpoints(self) -> list[Checkpoint]:
@@ -61,7 +61,7 @@ class AdminTarget(Protocol):
         ...
 
     def create_snapshot(self, name: str) -> Checkpoint:
-        """Write a checkpoint with all shards at the same stream positions, and pin it under a name."""
+        """Write a checkpoint with all shards at the same stream offsets, and keep it as a named snapshot."""
         ...
 
     def prune(self, *, dry_run: bool) -> PruneReport:
@@ -85,7 +85,7 @@ class AdminTarget(Protocol):
         ...
 
     def resume(self, what: Pausable) -> None:
-        """Resume training or publishing, whether an operator or the guard paused it. Idempotent."""
+        """Resume training or publishing, whether an operator or the anomaly guard paused it. Idempotent."""
         ...
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:

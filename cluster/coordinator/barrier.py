@@ -1,4 +1,4 @@
-"""The barrier, which pauses all workers with all shards at the same stream positions."""
+"""Pause all workers at a point where every shard has trained up to the same stream offsets."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ _POLL_S = 0.1
 def paused_workers(
     job: CoordinatorContext, what: str, deadline_s: float, requested: WaitReporter = NO_REPORTER
 ) -> Iterator[None]:
-    """Pause training for the duration of the context, with all shards at the same positions.
+    """Pause training for the duration of the context, with all shards at the same stream offsets.
 
     1. Tell the workers to pause.
     2. Wait until every live worker confirms.
-    3. Compare the shards' positions. If they differ, a replaced shard is behind: let the workers retrain it
-    and start over. Workers paused by an operator also retrain it, but go no further.
-    4. Resume the workers, whatever happened.
+    3. Compare the shards' offsets. If they differ, a replaced shard is behind: let the workers retrain it and
+    start over. Workers paused by an operator also retrain it, but go no further.
+    4. Resume the workers, even after an error.
 
-    `what` prefixes error messages, and `requested` receives wait reports. Raises JobBusyError after `deadline_s`,
-    or OperationCancelledError; the workers then continue as before.
+    `what` prefixes error messages, and `requested` receives wait reports. Raises JobBusyError after
+    `deadline_s`, or OperationCancelledError; the workers then continue as before.
     """
     by_s = job.clock.monotonic_s() + deadline_s
     while True:
@@ -77,7 +77,7 @@ def _wait_still(
 
 
 def _moving(job: CoordinatorContext, number: int) -> list[int]:
-    """Return the workers that seem to be up and have not confirmed the barrier."""
+    """Return the live workers that have not yet confirmed the pause request `number`."""
     found = []
     for worker in range(job.fleet.workers):
         process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
@@ -93,7 +93,7 @@ def _moving(job: CoordinatorContext, number: int) -> list[int]:
 
 
 def _is_aligned(job: CoordinatorContext, what: str, by_s: float, requested: WaitReporter) -> bool:
-    """Return whether all shards are at the same positions. Raises JobBusyError if one has no leader."""
+    """Return whether all shards are at the same stream offsets. Raises JobBusyError if a shard has no leader."""
     while not job.leaders.wait_whole(_POLL_S):
         if job.clock.monotonic_s() >= by_s or job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{what}: a shard has no leader; check the job's status")

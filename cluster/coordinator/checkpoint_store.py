@@ -64,7 +64,7 @@ class CheckpointStore:
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
-        """Become the store's only writer. Raises StoreInUseError, StoreUnavailableError, SpecError.
+        """Acquire the store's write lease. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
         See ps.store.lease_record for `is_replaced` and ps.store.maintenance for `on_kept`. `run_tasks` runs
         compaction and resharding.
@@ -132,7 +132,7 @@ class CheckpointStore:
         return Restorer(self._location, catalog, self._notify, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
-        """Write a warm start's base snapshots, which a later commit makes valid. Raises SpecError, StoreError."""
+        """Write a warm start's base snapshots without committing them. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
         return write_start(start, self._location, at, self._notify)
 
@@ -169,11 +169,11 @@ class CheckpointStore:
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
-        """The chain from which each shard would be restored now."""
+        """The files (a base snapshot and later change blocks) from which each shard would be restored now."""
         return self._writer.chains
 
     def begin_chains(self, chains: Sequence[ShardChain]) -> None:
-        """Use these chains from the next checkpoint on, as after resharding."""
+        """Replace each shard's list of checkpoint files for future checkpoints, as after resharding."""
         self._writer.replace_chains(chains)
 
     @contextmanager
@@ -223,7 +223,7 @@ class CheckpointStore:
         return self
 
     def without_damage(self, manifest: Manifest, damaged: set[str]) -> Manifest | None:
-        """Return the checkpoint with chains that avoid the damaged files, or None. Raises StoreUnavailableError."""
+        """Return an equivalent manifest that avoids the damaged files, or None. Raises StoreUnavailableError."""
         with self._reading:
             return self._catalog.chain_without(manifest, damaged)
 
@@ -236,7 +236,7 @@ class CheckpointStore:
             yield self._catalog
 
     def manifest_of(self, epoch: int) -> Manifest:
-        """Return the checkpoint of an epoch. Raises NoCheckpointError, StoreError."""
+        """Return the manifest of the checkpoint at a model version. Raises NoCheckpointError, StoreError."""
         with self._reading:
             return self._catalog.read_epoch(epoch)
 
@@ -251,7 +251,7 @@ class CheckpointStore:
         return self.restoring().restore(manifest, [spec], shards)[0]
 
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
-        """Rewrite a checkpoint for another shard count and return its chains. Raises SpecError, StoreError."""
+        """Rewrite a checkpoint for a new shard count, and return each new shard's files."""
         return self.restoring().reshard(manifest, shards, at)
 
     def changed_since(self, earlier: Manifest, later: Manifest, shards: int) -> FidsByShard | None:
@@ -261,7 +261,7 @@ class CheckpointStore:
         return changed_between(self._location, manifests, earlier, later, shards)
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
-        """Delete what the retention policy does not keep, in this thread. Raises StoreError, CorruptFileError."""
+        """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""
         return self._maintenance.prune_now(dry_run=dry_run)
 
     def maintenance_held(self) -> AbstractContextManager[None]:

@@ -1,4 +1,4 @@
-"""Seal epochs and commit checkpoints: all shard leaders seal and save, then the coordinator commits."""
+"""Create model versions and checkpoints. Shard leaders save their changes, then the coordinator commits."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ _POLL_S = 0.1
 
 @dataclass(slots=True)
 class _Saved:
-    """The blocks that the leaders saved for one epoch, by shard.
+    """The change blocks that the shard leaders saved for one checkpoint, by shard.
 
-    If `is_cut`, the epoch ended between two batches, and `counted` is the workers' state at that point.
+    If `is_cut`, workers were paused between batches for it, and `counted` is their state at that point.
     """
 
     at: int
@@ -63,10 +63,11 @@ class _Saved:
 
 
 class Checkpoints:
-    """Epoch sealing and checkpoint commits, on schedule or on request. Thread-safe.
+    """Creates model versions and commits checkpoints, on schedule or on request. Thread-safe.
 
     suspect: Called with a shard whose leader failed a request.
-    restore: Called with a shard that must be restored, because its blocks do not continue the stored chain.
+    restore: Called with a shard that must be restored, because its changes do not follow on from the stored
+        ones.
     """
 
     def __init__(
@@ -104,9 +105,9 @@ class Checkpoints:
             self._committing.release()
 
     def seal(self, deadline_s: float = _SEAL_S) -> int:
-        """Seal a new epoch on every shard that has a leader, and return its number.
+        """End the current sync epoch on every shard that has a leader, and return the new model version.
 
-        Shards that do not respond in time are skipped. Pushes continue meanwhile.
+        Shards that do not respond in time are skipped. Training continues meanwhile.
         """
         with self._alone_sealing():
             return self._seal("seal", deadline_s, self._job.epochs.next()).at
@@ -118,10 +119,10 @@ class Checkpoints:
         is_wanted: Callable[[], bool] = lambda: True,
         requested: WaitReporter = NO_REPORTER,
     ) -> Manifest | None:
-        """Commit a checkpoint of the updates since the last one.
+        """Commit a checkpoint of the updates since the last checkpoint.
 
-        1. Seal an epoch on all shards, between two batches if the fleet's workers pause for that.
-        2. Have all leaders write, in parallel, what they sealed since the store's cursor.
+        1. End the sync epoch on all shards, between two batches if the workers pause for checkpoints.
+        2. Have all shard leaders write their unsaved changes in parallel.
         3. If the workers did not pause, wait briefly for their metrics.
         4. Commit under the store's lease. A crash or cancellation before this leaves only unreferenced files.
 
@@ -157,14 +158,14 @@ class Checkpoints:
             return self._commit(saved, worker, job.ownership.skips if skips is None else skips)
 
     def commit_chains(self) -> Manifest:
-        """Commit a checkpoint of the store's current chains, without saving new blocks."""
+        """Commit a checkpoint from the shard files already in the store, without saving new changes."""
         with self._committing:
             job = self._job
             saved = _Saved(job.epochs.next(), {})
             return self._commit(saved, self._counted(), job.ownership.skips)
 
     def commit_counted(self) -> None:
-        """Commit the workers' latest metrics, if the newest checkpoint did not wait for all of them."""
+        """Commit another checkpoint if the newest one lacks the workers' latest metrics."""
         with self._committing:
             newest, state = self._store.newest, self._job.members.merged()
             known = None if newest is None else state_in(newest)
@@ -185,14 +186,13 @@ class Checkpoints:
         return saved
 
     def _alone_sealing(self) -> AbstractContextManager[object]:
-        """Return the lock that keeps seals from overlapping a cut, if workers pause at checkpoints."""
+        """Return a lock that lets only one thread end a sync epoch, if workers pause for checkpoints."""
         return self._sealing if self._job.fleet.stops_at_checkpoints else nullcontext()
 
     def _cut_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
-        """Pause the workers while all shards cut an epoch. Return whether that worked, and the workers'
-        state.
+        """End a sync epoch on all shards while the workers are paused between batches.
 
-        If a worker takes too long to pause, the epoch is not cut.
+        Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
         """
         job, now_us = self._job, self._job.clock.now_us()
         self._state_request += 1
@@ -257,7 +257,7 @@ class Checkpoints:
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
     ) -> _Saved:
-        """Seal this epoch, which may be cut already, on every shard that has a leader."""
+        """Finalize the changes of a sync epoch on every shard that has a leader."""
         job, now_us = self._job, self._job.clock.now_us()
         led = job.leaders.all()
         self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
@@ -296,9 +296,10 @@ class Checkpoints:
         self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
 
     def _drop_replaced(self, saved: _Saved, *, whole: bool) -> None:
-        """Leave out the blocks of leaders that were replaced: their successors could not continue from them.
+        """Discard changes saved by shard leaders that have since been replaced. A new leader cannot build on
+        them.
 
-        A leader can still be replaced while the manifest is written. Its successor is then restored from the store.
+        If a leader is replaced while the manifest is written, the new leader is restored from the store.
         """
         for shard in list(saved.blocks):
             if self._job.leaders.of(shard) is not saved.led[shard]:
@@ -307,7 +308,7 @@ class Checkpoints:
                 del saved.blocks[shard]
 
     def _handle(self, errors: Mapping[int, PsError]) -> None:
-        """Restore, suspect or report the shards whose leaders failed. Raises StaleTermError."""
+        """Handle each shard leader's error with a restore, a health check or a log message."""
         for shard, error in errors.items():
             match error:
                 case StaleTermError():
@@ -335,7 +336,7 @@ class Checkpoints:
 
     @property
     def state_request(self) -> int:
-        """A counter that rises whenever a checkpoint waits for the workers' state."""
+        """A counter that is incremented to ask the workers to report their state for a checkpoint."""
         return self._state_request
 
     def _wait_counted(self, heads: Mapping[int, Block]) -> None:

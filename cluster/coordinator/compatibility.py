@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class ProcessIdentity(Protocol):
-    """The self-description of a shard server, worker or replica."""
+    """The identifying information that a shard server, worker or replica reports."""
 
     @property
     def process(self) -> str:
@@ -40,7 +40,7 @@ class Compatibility:
         self._rejected: dict[str, tuple[str, CodeMismatchError]] = {}
 
     def admits(self, where: str, member: ProcessIdentity) -> bool:
-        """Return whether a process may be used, and remember a rejection under the name `where`."""
+        """Return whether a process runs the job's code. A mismatch is recorded under the name `where`."""
         if member.fingerprint == self._fingerprint:
             with self._changing:
                 self._rejected.pop(where, None)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class EpochSequence:
-    """The source of epoch numbers, which are shared by all shards and never reused. Thread-safe."""
+    """A counter of sync epochs (model versions), shared by all shards. Numbers are never reused. Thread-safe."""
 
     def __init__(self, newest: int = 0) -> None:
         self._changing = threading.Lock()
@@ -50,12 +50,11 @@ class EpochSequence:
 class Barrier:
     """A reference-counted request for workers to pause. Thread-safe.
 
-    Each uninterrupted period with holders has its own number, so a worker that reports the number has paused
-    within that period.
+    Each pause has a unique number, which workers send back to confirm that they have paused.
     """
 
     def __init__(self, first: int = 0) -> None:
-        """`first` must exceed every number that an earlier coordinator used."""
+        """Create the barrier. `first` must exceed every pause number that an earlier coordinator used."""
         self._changing = threading.Lock()
         self._number = first
         self._wanted = 0
@@ -81,7 +80,7 @@ class Barrier:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """The guard's hold on publishing after anomalous data. `since_us` is wall time.
+    """A suspension of model publishing, imposed by the guard after anomalous data. `since_us` is wall time.
 
     Replicas serve `checkpoint` meanwhile or, if it is None, keep their current weights.
     """
@@ -93,7 +92,7 @@ class Hold:
 
 @dataclass(slots=True)
 class Publishing:
-    """Whether replicas receive new model versions. An operator can pause that, and the guard can hold it."""
+    """Whether replicas receive new model versions. An operator or the anomaly guard can suspend publishing."""
 
     is_paused: bool = False
     hold: Hold | None = None
@@ -104,7 +103,7 @@ class Publishing:
 
 
 class Lifecycle:
-    """The state of a coordinator itself. `woken` wakes its supervisor, and `replaced` says why it lost the job."""
+    """A coordinator's stop and wake-up events. `replaced` is the error that showed another has taken over."""
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
@@ -112,7 +111,7 @@ class Lifecycle:
         self.replaced: PsError | None = None
 
     def stop_if_replaced(self, error: Exception) -> bool:
-        """Stop if the error shows that another coordinator has taken over, and return whether it does."""
+        """Stop this coordinator and return True if the error shows that another coordinator has taken over."""
         if not isinstance(error, FencedError | StaleTermError):
             return False
         if self.replaced is None:
@@ -125,7 +124,7 @@ class Lifecycle:
 
 @dataclass(slots=True)
 class ShardLayout:
-    """The specs of the present shards. Only resharding changes them."""
+    """The configuration of the job's current shards. Only resharding changes it."""
 
     specs: tuple[ShardSpec, ...]
 
@@ -156,7 +155,7 @@ class CoordinatorContext:
 
     @property
     def term(self) -> int:
-        """The number by which shard servers distinguish this coordinator from others."""
+        """The coordinator's fencing token, which lets shard servers reject requests from older coordinators."""
         return self.store.term
 
     @property
@@ -164,7 +163,7 @@ class CoordinatorContext:
         return len(self.layout.specs)
 
     def record(self, status: ShardServerStatus) -> None:
-        """Record the epoch and the partition names in a shard server's status as in use."""
+        """Mark the sync epoch and the partition names that a shard server reports as already used."""
         if status.cursor is not None:
             self.epochs.record(status.cursor.epoch)
         self.ownership.record_positions(status.positions)

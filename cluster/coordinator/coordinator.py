@@ -66,9 +66,8 @@ _ROOM_S = 600.0
 class Coordinator:
     """The control plane of a job: it elects shard leaders, assigns partitions and commits checkpoints.
 
-    Operations (cluster.coordinator.operations) use its parts too, one at a time. If it stops or dies,
-    workers, shards and replicas continue with their last instructions. A coordinator with successor=True then
-    takes over from the store and the processes' state.
+    If the coordinator stops or dies, workers, shards and replicas continue with their last instructions. A
+    new coordinator with successor=True recovers its state from the store and from those processes.
     """
 
     def __init__(
@@ -229,7 +228,7 @@ class Coordinator:
         job.lifecycle.woken.set()
 
     def wait_whole(self, timeout_s: float) -> None:
-        """Wait until every shard has a leader. A fresh start falls back from a damaged checkpoint to an older
+        """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older
         one.
 
         On timeout, raises CodeMismatchError if a shard's process was rejected, else JobBusyError. Raises
@@ -264,7 +263,7 @@ class Coordinator:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the shards, or after a stop the last checkpoint, cover the whole stream."""
+        """Whether the whole stream has been trained on. After a stop, only the last checkpoint counts."""
         return (
             self._last.holds_all
             if self.job.lifecycle.stopped.is_set()
@@ -273,7 +272,7 @@ class Coordinator:
 
     @property
     def history(self) -> HistoryProgress | None:
-        """The progress of the history stage, or None if the job has none or has finished it."""
+        """The progress of training on historical data, or None if the job has no history left to train on."""
         return None if self._switch is None else self._switch.progress()
 
     @property
@@ -320,7 +319,7 @@ class Coordinator:
         return job.store.newest
 
     def abandon(self, join_s: float = _JOIN_S) -> None:
-        """Stop as if the process had died: save nothing and keep the lease. Wait `join_s` for each thread."""
+        """Stop the coordinator as if it had crashed, without saving or releasing the store's lease."""
         self._end_threads(join_s)
         if self.plan.store is not None:
             self.job.store.checkpoints("ending").maintenance.close(join_s)

@@ -1,4 +1,4 @@
-"""Choose which process leads a shard, and what it must do first."""
+"""Elect the leader process of a shard, and decide whether it must first load a checkpoint."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ def elect(
 ) -> Election | None:
     """Choose a leader among the responsive processes, or return None if there are none.
 
-    saved: The shard's cursor in the store. A candidate behind it (by generation, then epoch) must be
-        restored, because its state can no longer be saved.
+    saved: The shard's version in the checkpoint store. A candidate with an older version must be restored.
     may_keep: If False, the leader is always restored from the store.
     avoid: The process to replace. It is chosen only if there is no other.
     """
@@ -58,7 +57,7 @@ def elect(
 
 
 def _rank(one: Candidate) -> tuple[bool, tuple[int, int], str]:
-    """Rank a current leader highest, then the most advanced cursor."""
+    """Return a sort key that prefers the current leader, then the newest model version."""
     return one.status.role == "leading", _age(one.status.cursor), one.instance.name
 
 
@@ -73,10 +72,9 @@ def _stands(one: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
 
 
 def has_uncommitted_rollback(status: ShardServerStatus, saved: Cursor) -> bool:
-    """Return whether a process holds the result of a rollback that the store does not have."""
+    """Return whether a shard server has applied a rollback that was never committed to the checkpoint store."""
     return status.rolled_back_at > saved.generation
 
 
 def _age(cursor: Cursor | None) -> tuple[int, int]:
-    """Return the sort key of a shard's cursor: generation, then epoch."""
     return (0, 0) if cursor is None else (cursor.generation, cursor.epoch)

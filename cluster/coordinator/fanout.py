@@ -23,7 +23,7 @@ class Callee(Protocol):
 
     @property
     def process(self) -> str | None:
-        """The ID that distinguishes this process from its predecessors and successors."""
+        """A unique ID of the process, which changes on every restart."""
         ...
 
     @property
@@ -60,7 +60,7 @@ class Fanout:
     def __init__(
         self, name: str = "coordinate", prepare: Callable[[], object] | None = None
     ) -> None:
-        """`prepare` runs at the start of each pool thread."""
+        """Create the thread pool. `prepare` runs at the start of each thread."""
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix=name, initializer=prepare)
         self._changing = threading.Lock()
         # Calls that outlasted their caller's wait, by name, key and process.
@@ -76,9 +76,9 @@ class Fanout:
     ) -> FanoutResults[K, R]:
         """Call `do(key, value)` for all entries concurrently, and collect the results and PsErrors.
 
-        A call counts as ShardUnavailableError if it misses the deadline, its process dies, or the fanout is
-        closed. Such a call keeps running, and until it ends, later calls with the same `what` to the same
-        process fail at once, so that a hanging process cannot use up the threads.
+        A call fails with ShardUnavailableError if it misses the deadline, its process dies, or the pool is
+        closed. While a timed-out call is still running, further calls with the same `what` to that process
+        fail immediately. This keeps a hung process from using up the threads.
 
         requested: Receives progress, and may raise OperationCancelledError.
         """

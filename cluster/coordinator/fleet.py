@@ -27,12 +27,12 @@ class ShardInstance(Protocol):
 
     @property
     def port(self) -> ShardPort:
-        """The interface to the instance's current process."""
+        """The client for calling the shard server that currently runs in this instance."""
         ...
 
     @property
     def process(self) -> str | None:
-        """The ShardServerStatus.process of the live process, or None while it is down or starting."""
+        """The ID of the running shard server process, or None while it is down or starting."""
         ...
 
 
@@ -40,7 +40,7 @@ class Fleet(Protocol):
     """All processes of a job. An implementation restarts failed processes by itself."""
 
     def instances(self, shard: int) -> Sequence[ShardInstance]:
-        """Return a shard's interchangeable instances (one, plus one per standby), or none if it is retired or new."""
+        """Return a shard's leader and standby instances, or an empty list if the shard does not exist."""
         ...
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
@@ -52,7 +52,7 @@ class Fleet(Protocol):
         ...
 
     def capacity_for(self, shards: int) -> str | None:
-        """Describe whether resize() would have to wait for capacity, or return None if it needs none.
+        """Describe whether the cluster has capacity for `shards` shards, or return None if no more is needed.
 
         Raises JobBusyError if the capacity is known to be unobtainable.
         """
@@ -63,11 +63,11 @@ class Fleet(Protocol):
         ...
 
     def let_go(self) -> None:
-        """Stop restarting processes, because the job ends."""
+        """Stop restarting failed processes. Call this when the job is shutting down."""
         ...
 
     def worker_process(self, worker: int) -> str | None:
-        """Return the WorkerHeartbeat.process of a live worker, or None while it is down or starting."""
+        """Return the ID of a worker's running process, or None while it is down or starting."""
         ...
 
     @property
@@ -82,17 +82,17 @@ class Fleet(Protocol):
 
     @property
     def stops_at_checkpoints(self) -> bool:
-        """Whether workers pause between two batches while the shards cut a checkpoint's epoch.
+        """Whether workers pause between two batches when a checkpoint is taken.
 
-        All shards and metrics in a checkpoint are then at one position, so a resumed job gives identical
-        bytes. The pause takes under a millisecond in one process, and otherwise one round trip to the slowest
-        process.
+        Pausing puts all shards and metrics at the same stream offsets, which makes a resumed job
+        bit-identical. The pause takes under a millisecond in a single process, and otherwise one round trip
+        to the slowest process.
         """
         ...
 
     @property
     def run_store_tasks(self) -> RunTasks:
-        """The runner of per-shard compaction and resharding tasks. It works before any process is up."""
+        """The function that runs compaction and resharding tasks. Usable before any process starts."""
         ...
 
     def absent(self) -> Mapping[str, str]:

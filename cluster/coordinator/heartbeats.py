@@ -42,7 +42,7 @@ class Heartbeats:
         self.ending = True
 
     def of_worker(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        """Record a worker's heartbeat and return its desired state. Raises JobBusyError if superseded."""
+        """Record a worker's heartbeat and return its desired state. Raises JobBusyError."""
         job = self._job
         self._check_in_charge()
         # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
@@ -72,7 +72,7 @@ class Heartbeats:
         )
 
     def of_replica(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        """Record a replica's heartbeat and return its desired state. Raises JobBusyError if superseded."""
+        """Record a replica's heartbeat and return its desired state. Raises JobBusyError."""
         job = self._job
         self._check_in_charge()
         routing_table = job.leaders.routing_table

@@ -1,4 +1,4 @@
-"""Switch a job from its history stage to the live stream, and report the progress until then."""
+"""Switch a job from training on historical data to the live stream, and report the progress until then."""
 
 from __future__ import annotations
 
@@ -51,19 +51,19 @@ class HistoryProgress:
 
 
 class HistorySwitch:
-    """The switch from a job's finished history stage to its live stream.
+    """Switches a job to its live stream once it has trained on all historical data.
 
-    Live partitions are assigned only after a checkpoint has the whole history in every shard. No shard goes
-    back beyond its newest checkpoint, so any shard with a live position has trained on the whole history.
+    Live partitions are assigned only after a checkpoint covers the whole history in every shard. This ensures
+    that a shard restored after the switch never lacks part of the history.
 
-    1. Wait until every partition's owner has finished all passes.
-    2. Lock out operations and check again, because a rollback may have happened.
+    1. Wait until the workers have finished all passes over the history.
+    2. Lock out admin operations and check again, because a rollback may have happened.
     3. Commit a checkpoint of all shards.
-    4. Compare it with the workers' positions. A shard that was just replaced must catch up first.
+    4. Compare it with the workers' stream offsets. A shard that was just replaced must catch up first.
     5. Assign the live partitions at a new generation.
 
-    After a crash, the next coordinator starts at step 1, unless a checkpoint has live positions. A rollback
-    to before step 3 returns to the history stage.
+    After a crash, the next coordinator starts at step 1, unless a checkpoint has offsets in the live stream.
+    A rollback to before step 3 returns to the history stage.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class HistorySwitch:
         self._reported: str | None = None
 
     def run(self) -> None:
-        """Wait for the history to finish and then switch, until the coordinator stops. Runs in its own thread."""
+        """Switch to the live stream whenever the history is finished. Runs until the coordinator stops."""
         job, has_looked = self._job, False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
@@ -124,7 +124,7 @@ class HistorySwitch:
         return True
 
     def _is_saved(self) -> bool:
-        """Commit a checkpoint, and return whether every shard has the whole history in it. Raises PsError."""
+        """Commit a checkpoint, and return whether it covers all historical data in every shard."""
         if self._job.plan.store is None:
             return True  # the shards live and die with this process
         counted = self._job.members.counted
@@ -132,7 +132,7 @@ class HistorySwitch:
         return all(manifest.positions.get(name, 0) >= at for name, at in counted.items())  # 4
 
     def progress(self) -> HistoryProgress | None:
-        """Return the progress that the workers have reported, or None after the switch."""
+        """Return the progress through the historical data, or None once the job reads the live stream."""
         job = self._job
         if not job.ownership.is_in_history:
             return None
@@ -147,7 +147,7 @@ class HistorySwitch:
         return HistoryProgress(share, left_s)
 
     def _share(self) -> float | None:
-        """Estimate the first pass by event time, as its record count is unknown, and later passes by position."""
+        """Estimate the fraction of history trained on: by event time in the first pass, then by record count."""
         workers = self._job.members.workers().values()
         times = [one.event_ts_us for one in workers if one.event_ts_us]
         if self._first_us is None or not times:

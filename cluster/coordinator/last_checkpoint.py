@@ -1,4 +1,4 @@
-"""The last checkpoint of a job, and whether it holds the whole stream."""
+"""Save the final checkpoint when a job stops, and determine whether it covers the whole stream."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _RETRAIN_S, _RETRAIN_TO_END_S = 10.0, 300.0
 class LastCheckpoint:
     """The final checkpoint of a job. `holds_all` is whether it covers the whole stream in every shard.
 
-    `end_workers` tells workers and replicas to exit. It runs behind the barrier, so no training follows.
+    `end_workers` tells workers and replicas to exit. It is called while the workers are paused.
     """
 
     def __init__(
@@ -51,15 +51,15 @@ class LastCheckpoint:
         self._training = training
 
     def commit(self, requested: WaitReporter, *, to_end: bool) -> None:
-        """Save all shards at one position of the stream, or else save what there is.
+        """Commit the final checkpoint, with all shards at the same stream offsets if possible.
 
-        1. if the stream has been read to its end, note which leaders hold it
-        2. pause the workers, with all shards at one position
-        3. seal, save and commit
-        4. if a leader was replaced since 1, go back to 1: its successor may lack the end of the stream
+        1. If the stream has ended, record the current shard leaders.
+        2. Pause the workers, with all shards at the same offsets.
+        3. Save and commit.
+        4. If a leader was replaced since step 1, start over. The new leader may lack the last records.
 
-        to_end: whether to wait for the end of the stream even if the shards do not hold it now.
-        Raises StoreError, and ShardUnavailableError if not even a part can be saved.
+        to_end: Wait for the shards to reach the end of the stream.
+        Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
         job, finished = self._job, self._training.finished_version
         retrain_s = _RETRAIN_TO_END_S if to_end else _RETRAIN_S if finished else 0.0
@@ -89,7 +89,6 @@ class LastCheckpoint:
         return finished
 
     def _is_over(self, by_s: float) -> bool:
-        """Return whether it is pointless to wait for the end of the stream any longer."""
         job = self._job
         return (
             job.clock.monotonic_s() >= by_s
@@ -98,7 +97,7 @@ class LastCheckpoint:
         )
 
     def _save(self, *, whole: bool) -> bool:
-        """Make a checkpoint. Returns False if it had to be whole and a shard could not take part."""
+        """Commit a checkpoint. Return False if `whole` requires all shards and one is unavailable."""
         job, checkpoints = self._job, self._checkpoints
         try:
             if job.plan.store is None:

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class InstanceProcess:
-    """A shard instance and the process that it had when it was checked."""
+    """A shard instance and the ID of the process that was running in it when this object was created."""
 
     instance: ShardInstance
     process: str | None
 
     @property
     def is_up(self) -> bool:
-        """Whether that same process is still believed to be alive."""
+        """Whether the recorded process is still the one running in the shard instance."""
         return self.instance.process == self.process
 
 
@@ -43,7 +43,7 @@ class ShardLeader:
 
     @property
     def is_up(self) -> bool:
-        """Whether that same process is still believed to be alive."""
+        """Whether the leader's process is still the one running in its shard instance."""
         return self.instance.process == self.process
 
 

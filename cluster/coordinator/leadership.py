@@ -43,7 +43,7 @@ _AT_ONCE = 256
 
 
 class Leadership:
-    """Background elections, each in its own thread until its shard has a leader. Thread-safe."""
+    """Runs shard leader elections in background threads, retrying until each succeeds. Thread-safe."""
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
@@ -61,8 +61,8 @@ class Leadership:
     def ensure(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
         """Start electing a leader for a shard, preferably not the process `avoid`. Does not block.
 
-        With may_keep=False, the leader is restored from the newest checkpoint. If an election is already
-        running, only that flag is passed on.
+        With may_keep=False, the leader is restored from the newest checkpoint, even if the election has
+        already begun.
         """
         with self._changed:
             if shard in self._wanted:
@@ -115,7 +115,7 @@ class Leadership:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def candidates(self, shard: int, avoid: str | None = None) -> list[Candidate]:
-        """Return a shard's responsive, compatible processes. `avoid` is called only if no other responds."""
+        """Return the processes that could lead a shard. The process `avoid` is a last resort."""
         job = self._job
         there = live_processes(job.fleet.instances(shard))
         others = {name: one for name, one in there.items() if one.process != avoid}
@@ -204,14 +204,15 @@ class Leadership:
         return False
 
     def _have_led(self, shard: int, avoid: str | None) -> None:
-        """Give a shard a leader.
+        """Elect and activate a leader for a shard.
 
         1. Remove the previous leader from the routing table.
         2. Choose among the responsive processes.
-        3. Restore the shard there, if its state is unusable.
-        4. Draw a generation, even for a current leader: replicas may have followed a later one since.
-        5. Tell the process to lead, numbering its epochs above all earlier ones.
-        6. Publish it in the routing table, after which the other instances follow it.
+        3. Restore the shard in the chosen process, if its state is unusable.
+        4. Get a new generation (fencing token), even for a current leader. Replicas may have seen a later
+        one.
+        5. Tell the process to lead, numbering its sync epochs above all earlier ones.
+        6. Add the leader to the routing table, which makes the standbys follow it.
 
         After a crash, the process is chosen or restored again, or adopted if step 5 was done. Raises
         ShardUnavailableError, StoreError, SpecError, FencedError, StaleTermError.

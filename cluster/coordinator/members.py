@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Merged:
-    """The sum of some states, which were the latest ones at at_s."""
+    """A cached merge of worker states, with its inputs and the time at which they were current."""
 
     states: list[WorkerState]
     state: WorkerState | None
@@ -71,7 +71,7 @@ class Members:
         self._merging = threading.Lock()
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
-        """Restart from the state `carried`, counting only assignments of generation `since` or later."""
+        """Reset the merged worker state to `carried`, and ignore heartbeats of generations before `since`."""
         with self._changed:
             self._counting = _Counting(carried, since)
 
@@ -138,7 +138,7 @@ class Members:
         return state
 
     def recently_merged(self) -> WorkerState | None:
-        """Return merged(), or a recent result of it while many workers train. For a status, never for a checkpoint."""
+        """Return the merged worker state, possibly cached. Use it for status reports, not checkpoints."""
         with self._changed:
             known, reports = self._counting.merged, self._counting.last.values()
             if (
@@ -150,18 +150,18 @@ class Members:
         return self.merged()
 
     def states(self) -> list[WorkerState]:
-        """Return the states that merged() would add up."""
+        """Return the individual worker states that merged() combines."""
         with self._changed:
             return self._counting.states()
 
     @property
     def counted(self) -> Positions:
-        """A copy of the positions that the workers' metrics have reached since reset()."""
+        """The stream offsets up to which workers have reported metrics since the last reset(), as a copy."""
         with self._changed:
             return dict(self._counting.counted)
 
     def wait_counted(self, positions: Mapping[str, int], timeout_s: float) -> bool:
-        """Wait until the reported metrics cover these positions. Return False on timeout."""
+        """Wait until workers have reported metrics up to these stream offsets. Return False on timeout."""
 
         def has_counted() -> bool:
             counted = self._counting.counted

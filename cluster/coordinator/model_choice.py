@@ -25,7 +25,7 @@ _RETRY_S = 10.0
 
 
 def check_servers(job: CoordinatorContext) -> None:
-    """Raise SpecError if the job's servers can serve only the job's own model."""
+    """Raise SpecError if the job's serving configuration does not support serving additional models."""
     serve = job.plan.serve
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
@@ -42,9 +42,9 @@ def check_servers(job: CoordinatorContext) -> None:
 
 
 class ModelChoice:
-    """The models that the replicas should serve. Changes are stored before they are sent. Thread-safe.
+    """The set of models that the replicas should serve. Changes are saved before they are sent. Thread-safe.
 
-    record: The desired models. At version 0, the job never had another model, and nothing is sent.
+    record: The desired models. Version 0 means that the job has only ever served its own model.
     trainers: Monitors the jobs that train the other models.
     """
 
@@ -58,7 +58,7 @@ class ModelChoice:
         self.trainers = Trainers(job.clock, job.lifecycle.stopped)
 
     def begin(self) -> None:
-        """Load the stored choice. Models that cannot be read yet are retried in the background."""
+        """Load the list of served models from the store. Unreadable models are retried in the background."""
         job = self._job
         try:
             self.record = job.store.serving()
@@ -94,7 +94,7 @@ class ModelChoice:
         return [self._job.plan.name, *(source.name for source in self.record.sources)]
 
     def followed(self, name: str) -> FollowedModel | None:
-        """Return another job's model, or None for the job's own or an unreadable model."""
+        """Return a served model that another job trains, or None for an unreadable or local model."""
         return self._followed.get(name)
 
     def read(self, source: ModelSource) -> FollowedModel:
@@ -110,10 +110,11 @@ class ModelChoice:
         added: FollowedModel | None = None,
         requested: WaitReporter = NO_REPORTER,
     ) -> int:
-        """Store a new choice, notify the replicas, and return the version that they will report.
+        """Update and save the list of served models, notify the replicas, and return the list's new version.
 
-        `update` maps the current record to the new one, and `added` is the model of its last source. Nothing
-        changes if this raises NoStoreError, StoreError, OperationCancelledError or an error of `update`.
+        `update` maps the current record to the new one, and `added` is the model that it appends, if any.
+        Nothing changes if this raises NoStoreError, StoreError, OperationCancelledError or an error of
+        `update`.
         """
         with self._changing:
             version = self.record.version + 1
@@ -145,7 +146,7 @@ class ModelChoice:
         self.trainers.follow(self._followed.values())
 
     def _read_again(self) -> bool:
-        """Read the missing models, and return whether any of them could be read."""
+        """Retry loading the models that were unreadable, and return whether any attempt succeeded."""
         has_new = False
         for source in self.record.sources:
             if source.name in self._followed:

@@ -32,7 +32,7 @@ _LEVEL = 0.95
 
 
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
-    """Score each model that shares a window with the live model. Reads the stores of other jobs."""
+    """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
     choice, job = coordinator.models, coordinator.job
     own = metrics_of(job.members.merged(), job.plan.train.metrics)
     windows: dict[str, Windows] = {job.plan.name: _closed(own)}
@@ -49,7 +49,8 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
 
 
 def compared(one: Windows, live: Windows) -> ModelScore | None:
-    """Score a model over the windows that it shares with the live model, or return None if there are none.
+    """Compare a model's log loss with the live model's over common time windows. Return None if there are
+    none.
 
     The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
@@ -79,7 +80,7 @@ def _closed(metrics: ProgressiveMetrics) -> Windows:
 
 
 def _stored(model: FollowedModel) -> Windows:
-    """Return the closed windows in another job's newest checkpoint, or none if it is unreadable."""
+    """Return the per-window metrics in another job's newest checkpoint, or an empty dict if it is unreadable."""
     try:
         manifest = CheckpointCatalog(open_location(model.store)).newest_intact()
         state = None if manifest is None else state_in(manifest)

@@ -1,4 +1,4 @@
-"""Track operations in flight: what they wait for, which one may change the job, and cancellation."""
+"""Track running admin operations, let only one change the job at a time, and support cancellation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _NOTIFY_AFTER_S = 2.0
 
 
 class WaitReporter:
-    """The interface through which an operation reports its waits. This base class ignores the reports."""
+    """An interface for reporting what an admin operation is waiting for. This base class does nothing."""
 
     def waits_for(self, what: str, now: str = "") -> None:
         """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
@@ -58,7 +58,7 @@ class RunningOperation(WaitReporter):
         self.ended = threading.Event()
 
     def waits_for(self, what: str, now: str = "") -> None:
-        """Record the wait, and log it once if it lasts."""
+        """Record what the operation is waiting for, and log it once if the wait is long."""
         self._check()
         now_s = self._clock.monotonic_s()
         if what != self._what:
@@ -203,7 +203,6 @@ class Operations:
 
 
 def _called(holder: RunningOperation | None) -> str:
-    """Return the lock holder's name. None stands for the guard or the switch to the live stream."""
     return "an automatic operation" if holder is None else holder.name
 
 

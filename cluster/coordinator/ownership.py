@@ -1,4 +1,4 @@
-"""Assign the stream's partitions to workers, fenced by generation."""
+"""Assign the stream's partitions to workers. Each assignment carries a fencing token, its generation."""
 
 from __future__ import annotations
 
@@ -49,11 +49,12 @@ class _Owner:
 
 
 class Partitions:
-    """The partitions of a source. `notify` receives notes about its files.
+    """The partitions of a job's data source. `notify` receives messages about the source's files.
 
-    staged, stage: The source and its current stage, if it has stages. is_live: New partitions may appear.
-    uneven: Partitions in which the shards' positions differ. They are assigned even if they were deleted, so
-        that a worker counts the lost records.
+    staged, stage: The source and its current stage (history or live), if it has stages.
+    is_live: Whether new partitions may appear.
+    uneven: Partitions in which the shards are at different offsets. These are assigned even after deletion,
+        so that a worker counts the lost records.
     """
 
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
@@ -83,14 +84,18 @@ class Partitions:
         if self.staged is None or self.stage != "history":
             return
         if not self.staged.stage("history").partitions():
-            raise SourceError("history", 0, "it holds no records; see stages.history")
+            raise SourceError(
+                "history",
+                0,
+                "the historical data has no records; check stages.history in the job file",
+            )
 
     def take_up(self, positions: Positions, event_ts_us: int, passes: int) -> None:
-        """Resume in the stage that a checkpoint has reached. A live position implies that history is
-        finished.
+        """Resume reading from a checkpoint's stream offsets, in the stage (history or live) that they belong
+        to.
 
-        `event_ts_us` is the largest trained event time. Raises SpecError if only one of the checkpoint and
-        the job has stages.
+        `event_ts_us` is the latest event time trained on. Raises SpecError if the checkpoint was trained with
+        stages and the job has none, or the reverse.
         """
         resume(self._source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {None if found is None else found[0] for found in map(stage_of, positions)}
@@ -112,7 +117,7 @@ class Partitions:
             recognise(self._source, list(positions))
 
     def keep(self, job: str, positions: Positions, passes: int) -> None:
-        """Have a source with retention keep all records from these positions on. Raises as Retained.keep() does."""
+        """Tell a source with a retention policy not to delete records at or after these offsets."""
         source = retained(self._source)
         if source is not None:
             # A later pass starts over at 0. A live stream has only one pass.
@@ -121,9 +126,9 @@ class Partitions:
 
 
 class Ownership:
-    """The assignment of partitions to live workers. Any thread may read it.
+    """The assignment of stream partitions to live workers. Any thread may read it.
 
-    `store` provides the generations, and `is_fit` returns whether a worker may get partitions.
+    `store` issues the fencing tokens (generations), and `is_fit` returns whether a worker may get partitions.
     """
 
     def __init__(
@@ -156,7 +161,7 @@ class Ownership:
         return owner.assignment if owner is not None and owner.process == process else None
 
     def record_positions(self, positions: Positions) -> None:
-        """Record the partition names in these positions, so that later owners keep using them."""
+        """Record which partition names already have offsets, so that later assignments use the same names."""
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_of(name) == 0}
 
@@ -198,11 +203,12 @@ class Ownership:
     def revoke(
         self, skips: Skips, state: WorkerState | None, *, stage: Stage | None = None
     ) -> None:
-        """End all assignments. The next review() assigns every partition again, at a new generation.
+        """Revoke all partition assignments. The next review() assigns every partition again, at a new
+        generation.
 
-        skips: the ranges to skip from now on. state: replaces all that workers have counted.
-        stage: the stage to continue with, if the job has stages; None: the current one.
-        Raises SourceError if the stage's partitions cannot be listed; then nothing has changed.
+        skips: The offset ranges to skip from now on. state: Replaces the workers' accumulated metrics.
+        stage: The stage to continue with, or None to keep the current stage.
+        Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
         is_other = stage is not None and self._partitions.stage not in (None, stage)
         with self._listing if is_other else nullcontext(), self._changing:

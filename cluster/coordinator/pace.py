@@ -1,4 +1,4 @@
-"""Intervals that grow with the size of a job, so that the coordinator's work per second stays bounded (ADR 0074)."""
+"""Compute heartbeat and polling intervals that grow with job size, to limit coordinator load (ADR 0074)."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ def is_slowed(workers: int) -> bool:
 
 
 def review_s(workers: int) -> float:
-    """Return the least time between two passes over all heartbeats, for the guard or for a progress line."""
+    """Return the minimum interval between scans of all worker heartbeats, in seconds."""
     return min(beat_s(workers) / 2, _LONGEST_REVIEW_S) if is_slowed(workers) else 0.0
 
 
 def poll_s(shards: int) -> float:
-    """Return the time between two polls of all shards for their status, or 0 if the job is too small to slow them down."""
+    """Return the minimum interval between status polls of all shards, in seconds. It is 0 for small jobs."""
     return shards / _POLLS_PER_S if shards > _POLLS_PER_S else 0.0
 
 
 def metrics_age_s(workers: int) -> float:
-    """Return how old the merged metrics in a status may be while workers train."""
+    """Return for how many seconds the job status may reuse cached training metrics."""
     return workers / _MERGED_PER_S if workers > _ALWAYS_MERGED else 0.0
 
 
 def checkpoint_s(workers: int, wanted_s: float) -> float:
-    """Return the time between two checkpoints, each of which merges the metrics of all workers."""
+    """Return the checkpoint interval in seconds: `wanted_s`, or longer if the job has many workers."""
     return (
         max(wanted_s, _BEATS_PER_CHECKPOINT * beat_s(workers)) if is_slowed(workers) else wanted_s
     )
 
 
 def seal_s(shards: int, sync_interval_s: float) -> float:
-    """Return the time between two epochs."""
+    """Return the interval between model versions in seconds: `sync_interval_s`, or longer with many shards."""
     return max(sync_interval_s, poll_s(shards) / _SEALS_PER_POLL)

@@ -47,7 +47,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class FittedPlan:
-    """A plan adapted to a stored model, with one line per feature change, and the warm start if there is one."""
+    """A job plan adapted to a stored model, with messages about changed features and an optional warm start."""
 
     plan: Plan
     changes: tuple[str, ...] = ()
@@ -79,7 +79,8 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
 
 
 def with_pinned_encoders(plan: Plan) -> Plan:
-    """Return the plan of a new model with the versions of its text encoders fixed, for all processes and later runs.
+    """Return the plan with its text encoder versions pinned, so that all processes and later runs use the
+    same ones.
 
     Downloads the encoders if necessary. Raises JobFileError.
     """
@@ -89,7 +90,7 @@ def with_pinned_encoders(plan: Plan) -> Plan:
 
 
 def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:
-    """Run fit_plan() and the startup checks without taking the lease or reading weights.
+    """Check that a job is compatible with its checkpoint store, without locking the store or reading weights.
 
     Raises IncompatibleModelError, SpecError, and the errors of fit_plan().
     """
@@ -114,9 +115,9 @@ def recover(
 ) -> Recovery:
     """Choose the checkpoint to resume from, or write the warm start `start`.
 
-    A successor always takes the newest checkpoint and its shard count, because startup options were already
-    applied and the job may have been resharded. Checkpoints that need a `damaged` file are skipped. Raises
-    IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError.
+    A replacement coordinator (`successor`) ignores `wanted`, and uses the newest checkpoint and its shard
+    count. Checkpoints that need a `damaged` file are skipped. Raises IncompatibleModelError,
+    NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError.
     """
     specs = plan.shards
     if start is not None:

@@ -65,9 +65,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class GuardStatus:
-    """The guard's state: learning its baseline, watching normal data, or holding publishing.
+    """The state of the anomaly guard: learning its baseline, watching the data, or blocking model updates.
 
-    A hold has `reasons` and a wall-clock start. Replicas serve checkpoint `epoch` (0: their current weights).
+    While updates are blocked, replicas serve checkpoint `epoch` (0: their current weights). `since_us` is
+    wall time.
     """
 
     state: Literal["learning", "watching", "holding"]
@@ -127,13 +128,13 @@ class JobStatus:
 
     @property
     def phase(self) -> str:
-        """The state without its progress suffix."""
+        """The job's state without progress details, such as "catching up with history"."""
         return self.state.partition(":")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A summary of one checkpoint. `pinned_by` names the snapshots that keep it."""
+    """A summary of one checkpoint. `pinned_by` names the snapshots that protect it from pruning."""
 
     epoch: int
     generation: int
@@ -274,7 +275,7 @@ class ServedModel:
 
 
 def checkpoint_of(point: CheckpointInfo, name: str | None = None) -> Checkpoint:
-    """Summarize a checkpoint. `name` selects one of several snapshots that keep it."""
+    """Summarize a checkpoint. If `name` is given, it is the only snapshot name reported."""
     return Checkpoint(
         epoch=point.at.epoch,
         generation=point.at.generation,

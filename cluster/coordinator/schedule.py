@@ -1,4 +1,4 @@
-"""The coordinator's periodic tasks: seal epochs, commit checkpoints and renew the lease."""
+"""The coordinator's periodic tasks: create model versions, commit checkpoints and renew the store's lease."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ class IntervalTimer:
 
 
 class Schedule:
-    """The loops seal(), commit() and renew(), each of which runs in a thread until the coordinator stops.
+    """The coordinator's periodic loops for model versions, checkpoints and lease renewal. Each runs in a
+    thread.
 
     A failure is logged once and retried. `state_error` is set if the worker state can no longer be saved,
     which must end the job.
@@ -53,14 +54,14 @@ class Schedule:
     def __init__(
         self, job: CoordinatorContext, checkpoints: Checkpoints, is_worth_saving: Callable[[], bool]
     ) -> None:
-        """`is_worth_saving` is checked before every checkpoint."""
+        """Create the schedule. A checkpoint is skipped if `is_worth_saving` returns False."""
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
         self.state_error: WorkerStateError | None = None
 
     def seal(self) -> None:
-        """Seal an epoch every sync_interval_s (less often with many shards), unless a checkpoint has just done so."""
+        """Create a model version at every sync interval, unless a checkpoint has just created one."""
         job, checkpoints = self._job, self._checkpoints
         every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
         pause_s, seen = every_s, checkpoints.seals

@@ -20,7 +20,7 @@ _NAMES_SHOWN = 10
 
 
 def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
-    """Return the target checkpoint's own skip ranges plus `skips`. Ranges added after it are dropped.
+    """Return the offset ranges to skip after a rollback: those stored in `target`, plus `skips`.
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
     """

@@ -30,7 +30,7 @@ class Standbys:
         self._in_flight: set[str] = set()
 
     def review(self, seen: Mapping[str, ShardServerStatus]) -> None:
-        """Redirect outdated standbys in the background. `seen` has the latest status of each instance."""
+        """Tell each standby to follow its shard's current leader. Does not block."""
         job = self._job
         for shard, led in job.leaders.all().items():
             for instance in job.fleet.instances(shard):

@@ -72,7 +72,7 @@ def job_status(
 
 
 def unusable_processes(job: CoordinatorContext) -> dict[str, str]:
-    """Return why each unusable process is unusable: it is down, runs other code, or sends no heartbeats."""
+    """Return the reason for each unusable process: it is down, runs different code, or sends no heartbeats."""
     fleet = job.fleet
     found = dict(fleet.absent())
     places = {
@@ -119,7 +119,7 @@ def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
 
 
 def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
-    """Return each leader's latest status, with the epoch of its most advanced standby."""
+    """Return each shard's latest status, including the model version of its most up-to-date standby."""
     job, seen = coordinator.job, coordinator.supervisor.seen
     found = []
     for shard, led in sorted(job.leaders.all().items()):

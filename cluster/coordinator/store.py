@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 class JobStore(Protocol):
-    """The source of a job's generations and newest checkpoint. Thread-safe.
+    """The coordinator's interface for checkpoints and fencing tokens (generations). Thread-safe.
 
-    `term` is this coordinator's first generation, by which shard servers distinguish it from others.
+    `term` is this coordinator's first fencing token, which lets shard servers reject older coordinators.
     """
 
     @property
@@ -29,11 +29,11 @@ class JobStore(Protocol):
 
     @property
     def generation(self) -> int:
-        """The most recently drawn generation."""
+        """The most recently issued fencing token."""
         ...
 
     def draw(self) -> int:
-        """Return a new, globally unique generation. Raises FencedError, StoreUnavailableError."""
+        """Issue a new, globally unique fencing token. Raises FencedError, StoreUnavailableError."""
         ...
 
     def check(self) -> None:
@@ -50,7 +50,7 @@ class JobStore(Protocol):
         chains: Sequence[ShardChain],
         manifest: Manifest | None,
     ) -> None:
-        """Start writing after these chains. `manifest` is the checkpoint that they belong to."""
+        """Prepare to write checkpoints that build on `manifest`. `chains` lists its files for each shard."""
         ...
 
     @property
@@ -59,11 +59,11 @@ class JobStore(Protocol):
         ...
 
     def latest(self) -> Manifest | None:
-        """Return the newest checkpoint with its current chains, which compaction may have shortened."""
+        """Return the newest checkpoint's manifest, updated to use any files that compaction has merged."""
         ...
 
     def saved(self, shard: int) -> Cursor:
-        """Return a shard's cursor in the store."""
+        """Return the version (generation and sync epoch) up to which a shard has been saved."""
         ...
 
     def status(self) -> StoreStatus | None:
@@ -71,7 +71,7 @@ class JobStore(Protocol):
         ...
 
     def checkpoints(self, requested: str) -> CheckpointStore:
-        """Return the real checkpoint store, or raise NoStoreError for the action `requested`."""
+        """Return the checkpoint store. If the job has none, raise NoStoreError naming the action `requested`."""
         ...
 
     def serving(self) -> ServingRecord:
@@ -88,7 +88,7 @@ class JobStore(Protocol):
 
 
 class NoStore:
-    """The JobStore of a job without checkpoints. Its generations come from a counter."""
+    """The JobStore of a job without checkpoints. It issues fencing tokens from an in-memory counter."""
 
     term = 1
     newest: Manifest | None = None

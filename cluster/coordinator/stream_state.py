@@ -24,7 +24,7 @@ def state_in(manifest: Manifest) -> WorkerState | None:
 
 
 def uneven_partitions(manifest: Manifest) -> frozenset[str]:
-    """Return the partitions in which a checkpoint's shards are at different positions."""
+    """Return the partitions for which a checkpoint's shards are at different stream offsets."""
     reached = [chain.positions for chain in manifest.shards]
     names = {name for positions in reached for name in positions}
     return frozenset(

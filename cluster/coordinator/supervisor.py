@@ -52,11 +52,11 @@ class Supervisor:
         self._job.lifecycle.woken.set()
 
     def retire(self) -> None:
-        """Stop the surplus shard instances as soon as no replica needs them."""
+        """Schedule the shard instances left over from resharding to stop once no replica needs them."""
         self._retire_by_s = self._job.clock.monotonic_s() + _RETIRE_S
 
     def keep(self) -> None:
-        """Keep surplus shard instances until the next retire(), because resharding is adding some."""
+        """Cancel the pending shutdown of unused shard instances, so that resharding can add new ones."""
         self._retire_by_s = None
 
     def run(self) -> None:
@@ -162,7 +162,7 @@ class Supervisor:
             self._leadership.ensure(shard, avoid=led.process)
 
     def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
-        """Return the shards whose leaders do not confirm that they lead as the routing table says."""
+        """Return the suspected shards whose leader is unresponsive or disagrees with the routing table."""
         if not suspected:
             return []
         has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)

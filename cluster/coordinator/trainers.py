@@ -98,7 +98,7 @@ class TrainerLeaseMonitor:
 
 
 class Trainers:
-    """Monitors of the jobs that train served models, with one thread per store. Thread-safe."""
+    """Monitors whether the jobs that train the served models are alive, with one thread per job. Thread-safe."""
 
     def __init__(self, clock: Clock, stopped: threading.Event) -> None:
         self._clock = clock
@@ -107,7 +107,7 @@ class Trainers:
         self._watches: dict[tuple[str, int], _Watch] = {}
 
     def follow(self, models: Iterable[FollowedModel]) -> None:
-        """Monitor exactly the jobs of these models."""
+        """Start monitoring the training jobs of these models, and stop monitoring all others."""
         wanted = {(one.name, one.added): one for one in models}
         with self._changing:
             for key in self._watches.keys() - wanted.keys():

@@ -25,19 +25,19 @@ class TrainingState:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the stream has ended. The end of the history stage does not count."""
+        """Whether training has reached the end of the stream, including its live stage if any."""
         return self.finished_version is not None
 
     @property
     def finished_version(self) -> tuple[int, int] | None:
-        """The version of the routing table whose leaders hold the whole stream; None if the stream has not ended."""
+        """The routing table version at which training reached the end of the stream, or None if it has not."""
         routing = self._job.leaders.routing_table
         has_ended = not self._job.ownership.is_in_history and self._has_read_into(routing)
         return routing.version if has_ended else None
 
     @property
     def has_read_all(self) -> bool:
-        """Whether the current owners have read every partition to its end, into the current leaders."""
+        """Whether the workers have trained the current shard leaders on every partition to its end."""
         return self._has_read_into(self._job.leaders.routing_table)
 
     def _has_read_into(self, routing: RoutingTable) -> bool:

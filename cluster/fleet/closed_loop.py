@@ -1,4 +1,4 @@
-"""Run a job's events service and joiner in one process, on either fleet."""
+"""Run a job's events service and joiner together in one process, locally or on Ray."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ _OPEN_S = 5.0
 
 
 class ClosedLoop:
-    """The plan's events service and joiner. Call start() and close() from the same thread.
+    """A job's events service and the joiner that turns its events into training examples.
 
-    A separate `trilith join` process is needed only if one joiner thread is too slow.
+    Call start() and close() from the same thread. Run `trilith join` separately only if one thread is too
+    slow.
     """
 
     def __init__(self, plan: Plan, clock: Clock, notify: Callable[[str], None]) -> None:
-        """`notify` receives messages for the user, from any thread."""
+        """Set up the services without starting them. Any thread may call `notify` with a user message."""
         self._plan = plan
         self._clock = clock
         self._notify = notify

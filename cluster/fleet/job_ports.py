@@ -1,4 +1,4 @@
-"""Reserve a job's ports before taking its store, so that a duplicate start fails at once."""
+"""Reserve a job's ports before locking its checkpoint store, so that starting a job twice fails immediately."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class JobPorts:
                     taken[port] = key
 
     def release(self, *services: Service) -> None:
-        """Free the ports of these services (default: all) for their servers. Idempotent."""
+        """Release the ports of these services (default: all) so that their servers can bind to them."""
         for service in services or self._held:
             for port in self._held[service]:
                 port.release()
@@ -69,8 +69,7 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
 
 
 def share_ports(plan: Plan, claims: ExitStack) -> None:
-    """Share the serving ports with the store's other processes until `claims` closes
-    (serving.server.port_claims).
+    """Claim the serving ports, sharing them with processes that use the same store, until `claims` closes.
 
     Raises ServerStartError if an unrelated process has one of the ports.
     """

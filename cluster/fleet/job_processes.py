@@ -1,4 +1,4 @@
-"""Create a job's workers and replicas from its plan, for either fleet."""
+"""Create a job's workers and serving replicas from its plan, locally or on Ray."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def make_replica(
 
 
 def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> None:
-    """Stop this process's replicas gracefully. They first keep serving for `notice_s`, reporting not ready."""
+    """Stop replicas gracefully. They first report not ready and keep serving for `notice_s` seconds."""
     for replica in replicas:
         replica.withdraw()
     if any(replica.replica.ready for replica in replicas):

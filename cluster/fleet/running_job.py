@@ -1,4 +1,4 @@
-"""A running job on either fleet: its progress, status page and admin service."""
+"""The progress reporting, status page and admin service of a running job, local or on Ray."""
 
 from __future__ import annotations
 
@@ -56,9 +56,7 @@ class RunningJob:
         *,
         is_replaced: bool = False,
     ) -> None:
-        """`incidents` is the job's message log, and `joining` returns its joiner's status. See JobSnapshot
-        for `is_replaced`.
-        """
+        """Set up the services. `incidents` is the job's message log; `joining` returns the joiner's status."""
         self.coordinator = coordinator
         plan = coordinator.plan
         self._guard = (
@@ -116,7 +114,7 @@ class RunningJob:
             admin.stop()
 
     def begin(self) -> None:
-        """Mark the start of training: restart the elapsed time and start the guard."""
+        """Mark the start of training: reset the elapsed time and start the anomaly guard."""
         self._began_s = self.coordinator.job.clock.monotonic_s()
         if self._guard is not None:
             threading.Thread(target=self._guard.run, name="guard", daemon=True).start()
@@ -140,7 +138,7 @@ class RunningJob:
                 self._tables[shard] = led.instance.port.tables()
 
     def snapshot(self) -> JobSnapshot:
-        """Return the latest reports of all processes."""
+        """Return the current state of the job and all its processes, for the status page."""
         self.look()
         return self._snapshot(self.target.status())
 

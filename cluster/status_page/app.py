@@ -53,7 +53,7 @@ class StatusApp:
         document: Callable[[float, bool], bytes],
         tokens: Tokens | None,
     ) -> None:
-        """`document(after_s, coarse)` returns the page's JSON. Without `tokens`, only localhost is served."""
+        """Create the handler. `document` builds the status JSON. Without `tokens`, only localhost is served."""
         self._registry = registry
         self._document = document
         self._tokens = tokens

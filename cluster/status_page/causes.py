@@ -29,9 +29,9 @@ _MEANT: frozenset[tuple[Kind, Kind]] = frozenset({("weights", "guard"), ("weight
 
 
 def in_order(found: Sequence[Problem]) -> list[Problem]:
-    """Sort problems worst first, each followed by its effects, which get their cause instead of advice.
+    """Sort problems by severity, listing each cause directly before its effects.
 
-    A cause takes the level of its worst effect.
+    An effect names its cause in place of advice. A cause is as severe as its worst effect.
     """
     first: dict[Kind, Problem] = {}
     for one in found:

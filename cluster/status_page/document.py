@@ -25,7 +25,7 @@ _DIGITS = 5
 def document(
     job: JobSnapshot, history: StatusHistory, incidents: Incidents, after_s: float, *, coarse: bool
 ) -> bytes:
-    """Encode the job's state and its history after `after_s`, from the last half hour or (`coarse`) day."""
+    """Encode the job's state and its metrics after `after_s` as JSON. `coarse` selects the one-day history."""
     status, lately = job.status, history.lately
     found: dict[str, Any] = {
         "job": status.job,

@@ -116,10 +116,9 @@ class StatusHistory:
         return calls / spans_s if spans_s else float("nan")
 
     def _new_requests(self, job: JobSnapshot) -> RequestCounts:
-        """Return the requests since the last sample, summed over all replicas.
+        """Return the request counts since the last sample, summed over all replicas.
 
-        A restarted replica counts from zero. A replica seen for the first time is skipped, as it may be days
-        old.
+        A replica's first report is skipped, because its totals may span days.
         """
         known = {(one.replica, one.process): one.counts.requests for one in job.replicas}
         heard = {replica for replica, _ in self._requests}

@@ -33,7 +33,7 @@ def of_learning(job: JobSnapshot) -> Iterator[Problem]:
 def stalls(
     phase: str, workers: Sequence[WorkerHeartbeat], joining: JoinStatus | None
 ) -> Iterator[Problem]:
-    """Yield the stalls of these workers and this joiner, given the job's JobStatus.phase."""
+    """Yield a problem for each stall in reading, joining or training. `phase` is JobStatus.phase."""
     if phase in _LEARNING:
         yield from _of_source(workers)
     if joining is not None:

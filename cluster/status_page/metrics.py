@@ -36,13 +36,13 @@ _STATES = (
 
 
 class JobMetrics:
-    """A prometheus_client collector. `take` returns the job's current snapshot."""
+    """A Prometheus collector for a job's metrics. `take` returns the job's current state."""
 
     def __init__(self, take: Callable[[], JobSnapshot]) -> None:
         self._take = take
 
     def describe(self) -> tuple[()]:
-        """Return nothing, so that registration does not query the job."""
+        """Return no descriptors, which stops prometheus_client from calling collect() at registration."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -105,7 +105,8 @@ def _job(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _gauge(
         "job_problem",
-        "1 for each kind of current problem. The label cause is no if another problem causes it.",
+        "1 for each kind of current problem. The label cause is yes for a root cause and no for an "
+        "effect.",
         [((kind, level, cause), 1) for kind, level, cause in _kinds(found)],
         ("kind", "level", "cause"),
     )
@@ -212,7 +213,7 @@ def _shards(job: JobSnapshot) -> Iterator[Metric]:
     shards, by = job.status.shards, ("shard",)
     yield _gauge(
         "shard_epoch",
-        "The newest model version (epoch) that a shard has sealed.",
+        "The newest model version (epoch) that a shard has completed.",
         [((one.shard,), one.epoch) for one in shards],
         by,
     )
@@ -303,7 +304,7 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
     )
     yield _counter(
         "serving_blocks_applied",
-        "Update blocks that a replica has applied.",
+        "Incremental model updates that a replica has applied.",
         [((one.replica,), one.counts.blocks_applied) for one in replicas],
         by,
     )

@@ -40,7 +40,7 @@ class StatusPage:
         incidents: Incidents,
         clock: Clock,
     ) -> None:
-        """`take` returns a job snapshot. Raises AdminStartError for a bad address, SpecError for tokens or TLS."""
+        """Start the server. Raises AdminStartError for a bad address, SpecError for bad TLS or tokens."""
         self._take = take
         self._incidents = incidents
         self._history = StatusHistory()

@@ -1,4 +1,4 @@
-"""The snapshot of a job from which its status page and metrics are built."""
+"""The point-in-time state of a job, from which its status page and metrics are built."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
-    """Yield problems for other jobs' models that receive traffic. An idle stream is not a problem."""
+    """Yield health problems of the served models that other jobs train, if they receive traffic."""
     for model in job.status.models:
         if model.name == job.status.job or (model.label != "live" and not model.share):
             continue
@@ -25,7 +25,7 @@ def of_trainers(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def is_own_model_live(status: JobStatus) -> bool:
-    """Return whether the job's own model is the live one."""
+    """Return whether the job's own model, rather than a promoted challenger, is the live model."""
     return not status.models or status.models[0].name == status.job
 
 

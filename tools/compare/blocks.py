@@ -1,4 +1,4 @@
-"""Per-block sums of one model's predictions, from which differences between models are estimated."""
+"""Sum a model's losses and predictions over consecutive blocks of records, for paired comparisons."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _EVEN = np.arange(0, BLOCKS, 2)
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """Weighted sums per block of the stream, float64[n] each. All models share the same block boundaries.
+    """A model's weighted sums for n consecutive blocks of records, as float64[n] arrays.
 
     records: Records per block. The last block may be shorter.
     losses: Log loss, or squared error for numeric labels.
@@ -54,7 +54,7 @@ class Blocks:
         )
 
     def doubled(self) -> Blocks:
-        """Return the same sums in blocks that are twice as long."""
+        """Return the sums with each pair of adjacent record blocks merged into one."""
 
         def joined(values: Any) -> Any:
             return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
@@ -71,7 +71,7 @@ class Blocks:
 
 
 def aligned(models: Sequence[Blocks]) -> list[Blocks]:
-    """Return the blocks that all models completed, at one block length. Models may have stopped early."""
+    """Give all models' sums the same block size, and trim them to the records that every model saw."""
     longest = max(blocks.records for blocks in models)
     found = []
     for blocks in models:
@@ -85,10 +85,10 @@ def aligned(models: Sequence[Blocks]) -> list[Blocks]:
 
 
 class BlockSums:
-    """An accumulator of predictions in stream order. Not thread-safe.
+    """Accumulates a model's losses and predictions in blocks of consecutive records. Not thread-safe.
 
-    The block length doubles when more than BLOCKS blocks are needed, so it depends only on the record count.
-    `on_full` receives all blocks just before each doubling, at the same stream positions for every model.
+    When all BLOCKS blocks are full, `on_full` receives them, and adjacent pairs are then merged. This happens
+    at the same record counts for every model.
     """
 
     def __init__(self, *, of_numbers: bool, on_full: Callable[[Blocks], None]) -> None:
@@ -118,7 +118,7 @@ class BlockSums:
                 self._double()
 
     def blocks(self) -> Blocks:
-        """Return the blocks up to the last one that has examples."""
+        """Return the sums so far, without trailing empty blocks."""
         n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
         settled = [self._sums.settled(row) for row in range(n)]
         if self._of_numbers:

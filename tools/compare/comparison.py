@@ -1,11 +1,10 @@
 """Train several configurations of a job (trials) side by side on one stream.
 
-1. Trials with the same examples share one reader, in this process (SharedBatches) or across processes
-(LearnerProcesses).
+1. Trials with the same examples share one reader, within a process or across processes.
 2. Each trial is its own LocalRun, so its model and metrics match `trilith train` bit for bit.
-3. Predictions are summed per block of the stream (BlockSums).
-4. Each time the stream has doubled, losing trials are stopped early (TrialPruner), unless `keep_all` is set. The
-decision depends only on the stream, not on which trial ran faster.
+3. Losses are summed over blocks of consecutive records, for confidence intervals.
+4. Each time the record count doubles, losing trials are stopped early, unless `keep_all` is set. The decision
+depends only on the data, not on which trial ran faster.
 """
 
 from __future__ import annotations
@@ -126,7 +125,7 @@ def compare(
 
 
 def _same_examples(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
-    """Group the numbered plans that train on the same batches."""
+    """Group the plans that read identical training batches. Each plan is paired with its index."""
     found: list[list[tuple[int, Plan]]] = []
     for number, plan in enumerate(plans):
         for group in found:
@@ -153,5 +152,5 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 
 
 def _looks_up(plan: Plan) -> bool:
-    """Return whether the plan's learner uses whole-batch lookups. A wrong result only costs time."""
+    """Return whether training looks up embeddings per batch rather than per example. Only affects speed."""
     return plan.train.grain == "batch" or isinstance(plan.make_model(), LayeredModel)

@@ -88,7 +88,7 @@ def key_path(key: str) -> KeyPath:
 
 
 def job_variants(files: Sequence[Path], variations: Sequence[Variation]) -> list[JobVariant]:
-    """Return every file with every combination of values, each named after what distinguishes it."""
+    """Return one job variant per file and combination of values, each with a distinguishing name."""
     found = []
     for file in files:
         for values in itertools.product(*(variation.values for variation in variations)):
@@ -111,7 +111,7 @@ def name_of(changes: Mapping[KeyPath, Any]) -> str:
 def settings_of(
     contenders: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
 ) -> list[TrialConfig]:
-    """Resolve all configurations over one source. Raises JobFileError (also if streams differ), SourceError."""
+    """Build each job variant's plan. Raises SourceError, or JobFileError if their data settings differ."""
     found: list[TrialConfig] = []
     first: LoadedJob | None = None
     for trial in contenders:
@@ -128,7 +128,7 @@ def settings_of(
 
 
 def _over_known_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
-    """Resolve a job, reusing a source that is already open for the same examples."""
+    """Build a job's plan, reusing the open source of a `known` plan that has the same examples."""
     if known:
         plan = resolve(job, source=NoSource())
         for other in known:

@@ -1,14 +1,13 @@
 """The early-stopping rule: stop trials that fall behind the best and are not catching up.
 
-Trials are checked each time the stream has doubled, on its latest half, so checks never share examples. A
+Trials are checked each time the record count doubles, using only the records since the previous check. A
 trial is stopped if both conditions hold:
-
 1. At two consecutive checks, its loss exceeded the best trial's by more than the confidence interval. The
 intervals hold jointly at 99.9 % for all trials and both checks.
 2. At its rate of improvement between the checks, it would need an eight times longer stream to catch up.
 
-A slow starter that is gaining therefore continues. A trial that would overtake only after a long plateau is
-stopped; use --all if you expect that.
+A trial that starts slowly but is catching up continues. A trial that would overtake only after a long plateau
+is stopped; use --all if you expect that.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class EarlyStopping:
         self._gaps: dict[int, float] = {}
 
     def look(self, models: Mapping[int, Blocks]) -> list[int]:
-        """Return the numbers of the trials to stop, given the blocks of all running trials."""
+        """Return the numbers of the trials to stop, given the loss sums of all running trials."""
         records = BLOCKS * next(iter(models.values())).records
         if records < _FIRST_LOOK_RECORDS or len(models) < 2:
             return []
@@ -62,11 +61,11 @@ class TrialMonitor(Protocol):
     """A receiver of progress reports from all trials. Thread-safe."""
 
     def record(self, number: int, blocks: Blocks) -> None:
-        """Report that a trial has reached a check, with all its blocks so far."""
+        """Report that a trial has reached an early-stopping check, with its loss sums so far."""
         ...
 
     def end(self, number: int, *, at_end: bool) -> None:
-        """Report that a trial has ended. With `at_end`, it finished the stream and so reached every check."""
+        """Report that a trial has ended. `at_end` is True if it trained on the whole stream."""
         ...
 
 
@@ -86,7 +85,7 @@ class TrialPruner:
         self._judging = threading.Lock()
 
     def record(self, number: int, blocks: Blocks) -> None:
-        """Record a trial's blocks. The last trial to reach a check triggers the decision."""
+        """Record a trial's loss sums. Once all trials reach the same check, stop the losing ones."""
         if self._rule is None:
             return
         with self._judging:

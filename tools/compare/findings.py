@@ -34,7 +34,7 @@ _LEAST_EXAMPLES = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """A trial's loss over one part of the stream, and how far that is above the overall best trial's."""
+    """A trial's loss over one period of the stream, and its difference from the best trial's loss."""
 
     end_us: int
     loss: float

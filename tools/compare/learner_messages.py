@@ -3,9 +3,9 @@
 1. Compile goes to the fork server, which returns None or an error. For each channel descriptor that follows,
 the server forks a process and returns its PID.
 2. Learn gives a new process its trials. The process sends Opened when a trial first opens a stream.
-3. The command reads each stream once and sends Batches. Taken acknowledges each, which bounds the backlog.
-StreamEnd follows the last.
-4. Noted and TrialEnded report a trial's progress (tools.compare.early_stopping). Halt stops a trial.
+3. The command reads each stream once and sends Batches, then StreamEnd. BatchesTaken acknowledges each
+Batches message, which bounds the backlog.
+4. CheckReached and TrialEnded report a trial's progress for early stopping. Halt stops a trial.
 5. Finished or TrialsFailed carries the outcome. The process exits when its channel closes.
 """
 
@@ -69,14 +69,14 @@ class BatchesTaken(NamedTuple):
 
 
 class CheckReached(NamedTuple):
-    """A forwarded call of Judge.note."""
+    """A message that a trial has reached an early-stopping check, with its loss sums."""
 
     number: int
     blocks: Blocks
 
 
 class TrialEnded(NamedTuple):
-    """A forwarded call of Judge.end."""
+    """A message that a trial has ended. `at_end` is True if it trained on the whole stream."""
 
     number: int
     at_end: bool

@@ -98,7 +98,7 @@ def _learn(channel: ProcessChannel) -> None:
 
 
 class _Learners:
-    """The trials of this process. Calls of Judge are forwarded to the command."""
+    """Runs this process's trials and reports their progress to the `trilith compare` command."""
 
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
         self._channel = channel

@@ -1,4 +1,4 @@
-"""Run trials in separate processes. This is the command's side of the protocol."""
+"""Distribute the trials of `trilith compare` over training processes, and send them batches."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _REPORTED_EVERY_S = 0.5
 
 
 class LearnerProcesses:
-    """A pool that runs trials in processes forked by the server, one comparison at a time."""
+    """A pool of forked processes that train trials, one comparison at a time."""
 
     def __init__(self, server: LearnerServer) -> None:
         self._server = server
@@ -147,7 +147,7 @@ class _Part:
         judge: TrialMonitor,
         changed: threading.Condition,
     ) -> None:
-        """`streams` maps each stream number to the stream and this process's follower index in it."""
+        """Fork the process. `streams` maps stream numbers to (stream, this process's reader index)."""
         self.looks = {one.number: TrialProgress(one.name, 0, True, None) for one in trials}
         self.learned: Mapping[int, TrialOutcome] = {}
         self.has_ended = False
@@ -227,7 +227,7 @@ class _Part:
                 self._error, self.has_ended = error, True
 
     def _feed(self, opened: Opened) -> None:
-        """Send a stream to the process as fast as it trains."""
+        """Send training batches to the process, waiting whenever too many are unacknowledged."""
         number, room = opened.stream, self._room[opened.stream]
         stream, follower = self._streams[number]
 
@@ -250,7 +250,7 @@ class _Part:
 
 
 def _to_send(plan: Plan) -> Plan:
-    """Return a picklable plan for a process that reads no source and never reshards or refits."""
+    """Return a picklable copy of the plan, with a placeholder source and without its callbacks."""
     source = PlaceholderSource(tuple(plan.source.partitions()))
     return replace(
         plan,

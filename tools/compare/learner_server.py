@@ -1,4 +1,4 @@
-"""The command's client of the fork server (tools.compare.learner_process).
+"""Start and control the fork server that creates the training processes of `trilith compare`.
 
 The server starts before the command's heavy imports, so both processes import in parallel.
 """

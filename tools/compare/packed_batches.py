@@ -1,4 +1,4 @@
-"""Pack prepared batches into a few arrays, because the cost of a message grows with its array count.
+"""Pack training batches into a few large arrays, which are cheaper to send to other processes.
 
 A batch of 39 features has over a hundred arrays, most of them views. A packed batch has about ten.
 """
@@ -77,9 +77,9 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
 
 
 def unpack(packed: PackedBatch) -> Prepared:
-    """Restore a batch as views of the packed arrays.
+    """Rebuild a training batch from its packed form, without copying the arrays.
 
-    Its records have the kept columns or, if none were kept, their stream positions.
+    The batch's records have only the columns that pack() kept, or their stream positions if it kept none.
     """
     prepared = packed.prepared
     batch, records, lookups = prepared.batch, prepared.records, packed.lookups

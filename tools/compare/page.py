@@ -87,7 +87,7 @@ def comparison_table(found: Findings) -> DataTable:
 
 
 def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTable:
-    """Return a table of each trial's loss above the best, by part of the stream."""
+    """Return a table of how far each trial's loss is above the best trial's, per time period."""
     clock = contenders[found.best.number].plan.examples.event_time
     timed = not isinstance(clock, OffsetClock)
     until = [formatting.instant(period.end_us) for period in found.best.periods]

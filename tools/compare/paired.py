@@ -51,13 +51,13 @@ class Differences:
 
 
 def differences(one: Blocks, other: Blocks, *, level: float) -> Differences:
-    """Return `one`'s metrics minus `other`'s over the same blocks, at a confidence level such as 0.95."""
+    """Return `one`'s metrics minus `other`'s on the same examples, with confidence intervals at `level`."""
     metrics = zip(_without_each(one), _without_each(other), strict=True)
     return Differences(*(_difference(mine, its, level) for mine, its in metrics))
 
 
 def loss_difference(one: Blocks, other: Blocks, *, level: float) -> Difference | None:
-    """Return only the loss difference of differences()."""
+    """Return `one`'s loss minus `other`'s, with a confidence interval at `level`."""
     return _difference(_losses(one), _losses(other), level)
 
 
@@ -77,7 +77,7 @@ def calibration_of(blocks: Blocks) -> float | None:
 
 
 def _difference(one: F64, other: F64, level: float) -> Difference | None:
-    """Compare two float64[1 + n] arrays: a metric of all blocks, then without each block (NaN if undefined)."""
+    """Return a metric's difference and margin, from its overall and leave-one-block-out values."""
     apart = one - other
     if math.isnan(apart[0]):
         return None
@@ -100,7 +100,7 @@ def _calibrations(blocks: Blocks) -> F64:
 
 
 def _ratio(above: F64, below: F64) -> F64:
-    """Return float64[1 + n]: the ratio of the sums over all blocks, then without each block."""
+    """Return float64[1 + n]: sum(above) / sum(below), then its n leave-one-block-out values."""
     with np.errstate(divide="ignore", invalid="ignore"):
         found: F64 = sums_without_each(above) / sums_without_each(below)
     found[~np.isfinite(found)] = np.nan

@@ -26,12 +26,12 @@ T = TypeVar("T")
 
 
 def can_be_sent(source: Source) -> bool:
-    """Return whether one process can read the source for others. Live and retained sources do not allow that."""
+    """Return whether one process can read the source for others: it must be finite and have no retention."""
     return live(source) is None and retained(source) is None
 
 
 class SentStream:
-    """A stream as learner_messages.Batches messages, shared by `followers` processes."""
+    """A stream of training batches that is read once and sent to `followers` processes."""
 
     def __init__(
         self, number: int, stream: SharedTrialStream, clock: Clock, *, followers: int

@@ -39,7 +39,7 @@ MOST_AHEAD = 1 << 16
 
 @dataclass(frozen=True, slots=True)
 class SharedTrialStream:
-    """A stream shared by several trials. `with_lookups` is set if any of them uses whole-batch lookups."""
+    """A data stream shared by several trials. With `with_lookups`, batches include their embedding lookups."""
 
     plan: Plan
     with_lookups: bool
@@ -89,7 +89,7 @@ class SharedBatches:
     def __init__(
         self, plan: Plan, clock: Clock, read: Read, *, followers: int, at_work: int | None
     ) -> None:
-        """`at_work` limits how many workers train at once. None means no limit."""
+        """Share the batches among `followers` workers, of which at most `at_work` (None: all) train at once."""
         self._plan = plan
         self._clock = clock
         self._read = read
@@ -148,7 +148,6 @@ class SharedBatches:
             yield number, _until_end_of_pass(batches)
 
     def _prepared(self) -> Iterator[Prepared | None]:
-        """Yield all passes in order. The first worker to read starts this generator."""
         yield from self._read(self._partitions or (), self._states, lambda: self._shared.is_over)
 
 

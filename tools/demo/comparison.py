@@ -1,4 +1,4 @@
-"""Compare the demo's model with the oracle on the same examples, second by second."""
+"""Compare the demo's model, second by second, with an oracle that knows the true click probabilities."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Second:
 
 
 class Comparison:
-    """A batch observer that scores both the model and the simulated visitors' true click probabilities.
+    """Compares the model's predictions with the simulated visitors' true click probabilities.
 
     The training thread calls observe(). Read the results after it has finished.
     """
@@ -73,7 +73,7 @@ class Comparison:
         return merged(self.seconds)
 
     def last_quarter(self) -> Second:
-        """Return the metrics of the latest seconds that hold at least a quarter of all examples."""
+        """Return the metrics over the most recent quarter of the examples, rounded up to whole seconds."""
         wanted = sum(second.examples for second in self.seconds) / 4
         first = len(self.seconds)
         found = 0

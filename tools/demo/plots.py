@@ -207,7 +207,7 @@ def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:
 def _by_whole_second(
     answers: Sequence[TimedResponse], of: Callable[[Sequence[TimedResponse]], float]
 ) -> tuple[list[float], list[float]]:
-    """Group responses by second, and return each second's end and `of` its responses."""
+    """Group responses by second, and return each second's end time and the result of `of` for its group."""
     gathered: dict[int, list[TimedResponse]] = defaultdict(list)
     for respond in answers:
         gathered[int(respond.at_s)].append(respond)

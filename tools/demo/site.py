@@ -30,7 +30,7 @@ _USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
 
 @dataclass(frozen=True, slots=True)
 class ClickModel:
-    """The ground truth of clicks.
+    """The simulated users' true click probabilities.
 
     `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time.
     """
@@ -111,7 +111,8 @@ class Site:
         shown: int = 25,
         delay_s: float = 20.0,
     ) -> None:
-        """Each of up to `per_s` visits a second scores `candidates` items and shows the best `shown`.
+        """Set up the site. Up to `per_s` visits a second each score `candidates` items and show the top
+        `shown`.
 
         `delay_s` is the mean event time from an impression to its click.
         """

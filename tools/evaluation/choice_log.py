@@ -1,4 +1,4 @@
-"""Read logged choices from a stream of joined examples, or from a file with one row per shown item."""
+"""Read logged recommendations for off-policy evaluation, from an event stream or a file."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ROWS = 65_536
 
 @dataclass(frozen=True, slots=True)
 class ChoiceColumns:
-    """The names of a log's columns. See LoggedChoices for their meaning.
+    """The column names in a log for off-policy evaluation. See LoggedChoices for their meaning.
 
     `target` may also be a constant probability. If `request` is None, each row is a request. If `place` is
     None, row order gives the positions. `predicted` and `expected` are None if there is no reward model.
@@ -73,9 +73,9 @@ def column_names(path: str) -> frozenset[str]:
 
 
 def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]:
-    """Read a log's choices, and return them with the number of rows dropped as unusable.
+    """Read logged recommendations, and return them with the number of rows dropped as unusable.
 
-    A request is dropped if it lacks a number or a position, or has an invalid probability. Raises
+    A request is dropped if it has a missing value or position, or an invalid probability. Raises
     SourceSpecError if a column is missing or too few requests remain, SourceError, or CorruptSegmentError.
     """
     wanted = columns.numbers
@@ -183,7 +183,7 @@ def _records(path: str) -> Iterator[pa.RecordBatch]:
 
 
 def _logs(folder: Path) -> list[Path]:
-    """Return the log folders of a stream, or [] if it is not one. Rejects a folder of several streams."""
+    """Return the partition folders of an event stream, or [] if `folder` is not a stream."""
     if not folder.is_dir():
         return []
     if is_log(folder):

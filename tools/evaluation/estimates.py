@@ -63,7 +63,7 @@ class Estimates:
 
 
 def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
-    """Estimate rewards from at least two requests. The normal intervals need a few dozen rewards."""
+    """Estimate the target policy's reward. The confidence intervals need a few dozen rewards."""
     count = int(log.requests[-1]) + 1
     starts = np.searchsorted(log.requests, np.arange(count))
     ratios = log.targets / log.propensities

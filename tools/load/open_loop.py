@@ -126,7 +126,7 @@ class OpenLoop:
     def __init__(
         self, ask: Request, due_s: F64, *, callers: int, deadline_s: float, clock: Clock
     ) -> None:
-        """`due_s` is float64[n], ascending. See LoadSettings for the other arguments."""
+        """Set up the load test. `due_s` holds each request's scheduled send time in seconds, ascending."""
         self.recording = Recording(due_s)
         self._request = ask
         self._due_s = due_s.tolist()

@@ -68,7 +68,6 @@ def _request(context: Row, rows: Sequence[Row], several: set[str]) -> pb.Predict
 
 
 def _value(value: Any, is_several: bool) -> Any:
-    """Split a multi-valued feature's string at `|`."""
     if is_several and isinstance(value, str):
         return value.split("|") if value else None
     return value
@@ -140,7 +139,7 @@ def _requested(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list
 
 
 def _documents(file: Path, text: str) -> Iterator[Any]:
-    """Yield consecutive JSON values, which may span lines. A last value cut off by _MOST_TEXT is dropped."""
+    """Yield the JSON values in `text`, ignoring a last value truncated by the size limit."""
     decoder = json.JSONDecoder()
     at = _space_after(text, 0)
     for number in count():

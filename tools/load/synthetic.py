@@ -27,8 +27,7 @@ _TEXTS = 100
 class SyntheticRequests:
     """A generator of synthetic requests with `candidates` candidates each.
 
-    shared: The fraction of the features (the model's first) that form the context. ids: Distinct IDs per
-        feature.
+    shared: The fraction of features that go in the request context. ids: Distinct IDs per feature.
     """
 
     candidates: int = 100

@@ -159,7 +159,9 @@ def _format(value_format: str) -> dict[str, Any]:
     """Parse a format string into its forced sign, decimals and unit."""
     found = _FORMAT.fullmatch(value_format)
     if found is None:
-        raise ValueError(f"{value_format} is not a format like {{:.2f}} s")
+        raise ValueError(
+            f"unsupported chart value format {value_format}; use a fixed-point format such as {{:.2f}} s"
+        )
     return {"signed": bool(found[1]), "decimals": int(found[2]), "unit": found[3]}
 
 

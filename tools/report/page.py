@@ -23,7 +23,7 @@ Legend = tuple[tuple[str, int], ...]
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """One headline metric. `record` gives a reference value, and `good` is None if there is no threshold."""
+    """A headline metric in a report. `record` is a reference value; `good` is None without a threshold."""
 
     name: str
     value: str
@@ -52,7 +52,7 @@ class DataTable:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A report. `metrics` lists all metrics as (name, value), and `sources` collapsed texts as (title, text)."""
+    """The content of an HTML report. `metrics` holds (name, value) and `sources` (title, text) pairs."""
 
     title: str
     subtitle: str

@@ -1,4 +1,4 @@
-"""The data behind a run's report: its metrics, and their course over time."""
+"""The data for a training run's report: its final metrics and their history."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The metrics of one or more windows, centered at the Unix time `at_s`."""
+    """A chart point with the metrics of adjacent time windows, centered at the Unix time `at_s`."""
 
     at_s: float
     metrics: MetricSummary
@@ -55,7 +55,7 @@ class Point:
 def course(
     windows: list[WindowSummary], *, most: int = _MOST_POINTS, least: int = _LEAST_EXAMPLES
 ) -> list[Point]:
-    """Merge adjacent windows into about `most` points of at least `least` examples each."""
+    """Merge adjacent metric windows into about `most` chart points of at least `least` examples each."""
     examples = sum(window.metrics.examples for window in windows)
     wanted = max(least, examples / most)
     groups: list[list[WindowSummary]] = [[]]

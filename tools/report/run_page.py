@@ -133,7 +133,7 @@ def freshness_tile(run: Run) -> list[Tile]:
 
 
 def _order_tiles(run: Run, total: MetricSummary) -> list[Tile]:
-    """Return tiles for AUC and the ranking metrics, with the recent-clicks baseline if it was measured."""
+    """Return report tiles for AUC and ranking metrics, with the popularity baseline if measured."""
     ranking, plain = run.metrics.ranking(), run.metrics.plain_order()
     if plain is None:
         tiles = [Tile("AUC", formatting.metric(total.auc), "random: 0.5")]

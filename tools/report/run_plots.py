@@ -30,7 +30,7 @@ _MOST_STEPS = 60
 
 
 def run_plots(run: Run) -> tuple[Plot, ...]:
-    """Return a run's plots, most important first, omitting those with too little data."""
+    """Return a run's plots, most important first, omitting plots with too little data."""
     points = course(run.metrics.windows())
     plots: list[Plot] = []
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
@@ -192,7 +192,7 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
 
 
 def _apart(history: Sequence[RunProgress]) -> list[RunProgress]:
-    """Thin the samples so that they are at least 1/_MOST_STEPS of the run apart."""
+    """Downsample the progress history to at most about _MOST_STEPS samples."""
     least_s = history[-1].elapsed_s / _MOST_STEPS if history else 0.0
     found: list[RunProgress] = []
     for look in history:

@@ -95,11 +95,11 @@ class ExampleReader:
         return self._explode is not None
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
-        """Return a key for each record that is equal within a slate."""
+        """Return a uint64 key for each record. Records of the same slate have the same key."""
         return self._features.slate_keys(columns)
 
     def examples_of(self, chunk: EventChunk) -> ScoringExamples:
-        """Return the examples of a chunk that holds whole slates. Raises FeatureError for a missing column."""
+        """Build scoring examples from records that form complete slates. Raises FeatureError."""
         times, mistimed = self._times(chunk.columns)
         columns, rows = chunk.columns, np.arange(chunk.columns.num_rows)
         without: dict[int, str] = {}
@@ -157,9 +157,9 @@ class ExampleReader:
 
 
 def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
-    """Return the explode settings without click labels, or None if each record is one example.
+    """Return the settings that expand list columns into one example per item, without labels.
 
-    A file that already has one row per item, with the columns of a request, is not exploded.
+    Returns None if the file already has one row per item.
     """
     spec = examples.explode
     if spec is None or next(iter(spec.lists.values())) not in available:

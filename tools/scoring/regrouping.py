@@ -32,14 +32,14 @@ _OFFSET = "\0offset"
 
 
 class Spill:
-    """Holds rows in numbered files of a new folder. The caller deletes the folder."""
+    """Temporary on-disk storage that partitions rows into numbered files. The caller deletes the folder."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         self._folder = folder
 
     def add(self, rows: pa.RecordBatch, numbers: I64) -> None:
-        """Append each row to the file with its number, int64[n]. Raises RunError if the disk is full."""
+        """Append row i to the file numbered `numbers[i]`. Raises RunError if the disk is full."""
         if not len(numbers):
             return
         order = np.argsort(numbers, kind="stable")
@@ -55,7 +55,7 @@ class Spill:
                 ) from error
 
     def drain(self) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of each file by ascending number, and delete the file."""
+        """Yield each file's rows in order of file number, deleting the files as they are read."""
         for path in sorted(self._folder.iterdir(), key=lambda one: int(one.name)):
             data, batches = pa.BufferReader(path.read_bytes()), list[pa.RecordBatch]()
             path.unlink()
@@ -67,7 +67,7 @@ class Spill:
 def whole_slates(
     chunks: Iterable[EventChunk], slate_keys: Callable[[pa.RecordBatch], U64], spill: Spill
 ) -> Iterator[EventChunk]:
-    """Yield the same records in chunks that split no slate. The chunks are in no order, and their spans are empty."""
+    """Regroup records into chunks that contain only complete slates. Input order is not preserved."""
     nowhere = Span("", 0, 0)
     for chunk in chunks:
         columns = chunk.columns

@@ -48,10 +48,10 @@ class StoredScorer:
 
 
 class ServedScorer:
-    """Sends examples to servers: one request for each slate if predictions depend on slates, and otherwise as few as possible."""
+    """Scores examples on remote servers, with one request per slate if predictions depend on slates."""
 
     def __init__(self, client: PredictClient, plan: Plan) -> None:
-        """Raises WrongModelError if the served model has different columns, or PredictError."""
+        """Check the served model. Raises WrongModelError if its columns differ, or PredictError."""
         self.last: Prediction | None = None
         self._client = client
         features = plan.examples.features
@@ -89,7 +89,7 @@ class ServedScorer:
         return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
 
     def _request(self, examples: ScoringExamples, part: I64) -> F32:
-        """Predict some of the usable examples. Halve a request that is too large, or raise RunError if it is a slate."""
+        """Score the examples at indices `part`. An oversized request is split, unless it is one slate."""
         if len(part) > self._most:
             raise _too_large(len(part), "serve.max_candidates")
         rows = examples.usable[part]

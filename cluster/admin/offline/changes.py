@@ -44,7 +44,7 @@ _PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/")
 
 @contextmanager
 def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator[Lease]:
-    """Hold a store's lease, with a generation greater than `above`.
+    """Acquire the write lease of a checkpoint store, with a fencing token greater than `above`.
 
     Raises StoreInUseError if another process holds the lease, or StoreUnavailableError.
     """
@@ -56,7 +56,7 @@ def store_lease(location: Location, command: str, *, above: int = 0) -> Iterator
 
 
 def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Clock) -> PruneReport:
-    """Delete checkpoints that exceed the limits. A dry run takes no lease. Raises StoreError."""
+    """Delete checkpoints beyond the retention limits. A dry run does not lock the store. Raises StoreError."""
     catalog = CheckpointCatalog(location)
     if dry_run:
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
@@ -156,7 +156,7 @@ def export(
 
 
 def _check_destination(source: Location, destination: Location) -> None:
-    """Reject a destination that is inside the source or contains anything but an interrupted copy."""
+    """Raise SpecError if the export destination is inside the source store or contains other files."""
     if destination.is_within(source):
         raise SpecError(f"{destination.url} lies in a store; export to a new folder outside of it")
     names = [info.name for info in destination.list()]

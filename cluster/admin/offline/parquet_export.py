@@ -132,7 +132,7 @@ def export_parquet(
 
 
 class _StatisticsFile:
-    """Writes statistics.parquet on demand, with one row per ID and one column per outcome and window."""
+    """A writer for statistics.parquet, which has one row per ID and one column per outcome and time window."""
 
     def __init__(self, manifest: Manifest, destination: Location, stack: ExitStack) -> None:
         self._manifest = manifest

@@ -65,7 +65,7 @@ class OfflineStore:
         return None if lease is None or _is_out_of_reach(lease.holder) else lease.holder.admin
 
     def succession(self) -> str | None:
-        """Return a progress text if the job's coordinator is being replaced, else None."""
+        """Return a status message if the job's coordinator is being restarted, else None."""
         _, newest = newest_lease(self.location)
         may_connect = newest is not None and not _is_out_of_reach(newest.holder)
         return _succession(newest, self.clock.now_us(), may_connect=may_connect)
@@ -126,7 +126,7 @@ class OfflineStore:
 
     @property
     def is_held(self) -> bool:
-        """Whether the guard is withholding the newest updates from serving, even if the job has stopped."""
+        """Whether the anomaly guard has blocked the newest updates from being served."""
         return is_held(self.location)
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
@@ -146,7 +146,7 @@ class OfflineStore:
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None, *, at: str | None
     ) -> list[InspectedRow]:
-        """Look up a feature ID in a checkpoint (default: the newest). `feature` overrides its slot."""
+        """Look up a feature ID in the checkpoint `at` (default: the newest)."""
         from trilith.ps.store.inspection import inspect_fid
 
         manifest = self.manifest(at)
@@ -163,7 +163,7 @@ class OfflineStore:
         *,
         at: str | None,
     ) -> list[InspectedSlot]:
-        """Summarize a slot, given by number or feature name, in a checkpoint (default: the newest)."""
+        """Summarize one feature's embeddings in the checkpoint `at` (default: the newest)."""
         from trilith.ps.store.inspection import inspect_slot
 
         manifest = self.manifest(at)
@@ -227,7 +227,7 @@ class OfflineStore:
         )
 
     def delete_snapshot(self, name: str, *, dry_run: bool) -> SnapshotDeletion:
-        """Delete a snapshot: its checkpoint is no longer pinned. Safe while a job runs.
+        """Delete a named snapshot, which allows its checkpoint to be pruned. Safe while a job is running.
 
         Raises NoCheckpointError.
         """
@@ -303,7 +303,7 @@ class OfflineStore:
         )
 
     def _check(self) -> None:
-        """Raise SpecError if this is not a store; "no checkpoints" would mislead."""
+        """Raise SpecError if the location is not a checkpoint store."""
         try:
             identity = read_identity(self.location)
         except CorruptFileError:

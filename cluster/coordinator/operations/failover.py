@@ -33,11 +33,12 @@ _CALL_TIMEOUT_S = 5.0
 def fail_over(
     coordinator: Coordinator, shard: int, requested: WaitReporter = NO_REPORTER
 ) -> FailoverReport:
-    """Replace a shard's leader. Training continues, unless pausing is cheap (Fleet.stops_at_checkpoints).
+    """Replace a shard's leader. Training pauses meanwhile in a single-process job, and continues on a
+    cluster.
 
-    1. Give the standbys a moment to reach the newest epoch.
+    1. Wait briefly for a standby to reach the newest model version.
     2. If none does, commit a checkpoint, so that nothing has to be retrained.
-    3. Make the most advanced standby, or a restored process, the leader at a new generation.
+    3. Make the most up-to-date standby, or a restored process, the leader at a new generation.
 
     Updates that the new leader lacks are retrained from the stream, and the other shards ignore them. A crash
     or cancellation before step 3 keeps the old leader. Raises SpecError, or JobBusyError if there is no
@@ -91,7 +92,7 @@ def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> F
 
 
 def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:
-    """Wait briefly for a standby to reach the newest epoch, and return whether one did."""
+    """Wait briefly for a standby to reach the newest model version, and return whether one did."""
     job = coordinator.job
     epoch = coordinator.checkpoints.seal()
     by_s = job.clock.monotonic_s() + _CAUGHT_UP_S
@@ -109,7 +110,7 @@ def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter)
 
 
 def _oldest(coordinator: Coordinator) -> Positions:
-    """Return the position from which each partition is read again."""
+    """Return the offset at which each partition resumes, which is the lowest offset among the shards."""
     job = coordinator.job
     answers = job.fanout.each(
         "report where it resumes",

@@ -1,16 +1,15 @@
-"""The publishing guard, which keeps updates trained on anomalous data away from replicas.
+"""The publishing guard, which keeps updates trained on anomalous data away from serving replicas.
 
-When a window of the stream is anomalous:
-
+When a time window of the stream is anomalous:
 1. Replicas stop applying updates.
 2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it.
 3. The alarm is logged and sent to the webhook.
 
 Training and checkpoints continue. With `on_alarm: hold`, publishing resumes after a normal window. With
-`roll_back`, the shards return to the snapshot once the data is good and skip the records since; replicas
-follow after the next good window. A stream that only stalled is not rolled back.
+`roll_back`, the shards return to the snapshot once the data is normal, and skip the records in between.
+Publishing then resumes after the next normal window. A stream that only stalled is not rolled back.
 
-The snapshot is deleted last, so a hold survives a crash after step 2. Otherwise it is detected again.
+After a crash, an existing `last-good` snapshot tells the next coordinator to keep publishing blocked.
 """
 
 from __future__ import annotations
@@ -57,10 +56,10 @@ _CLOSE_S = 5.0
 
 
 class PublishingGuard:
-    """A job's guard. Create it before replicas start. Only status() and release() are thread-safe."""
+    """Blocks model updates while the data is anomalous. Only status() and release() are thread-safe."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
-        """Restore the guard's baseline and any hold from the store. Raises StoreError."""
+        """Load the guard's saved state. Call this before replicas start. Raises StoreError."""
         self._coordinator, self._job, self._plan = coordinator, coordinator.job, plan
         job_plan = coordinator.plan
         columns = ObservedColumns.of(job_plan.examples.features.layout, job_plan.train.metrics)
@@ -89,7 +88,7 @@ class PublishingGuard:
         return GuardStatus("watching" if self._guard.is_ready(self._latest) else "learning")
 
     def run(self) -> None:
-        """Check the stream until the job stops."""
+        """Check the training data for anomalies until the job stops."""
         job = self._job
         while not job.lifecycle.stopped.wait(max(_POLL_S, review_s(job.fleet.workers))):
             try:
@@ -103,7 +102,7 @@ class PublishingGuard:
             self._webhook.close(_CLOSE_S)
 
     def step(self) -> None:
-        """Check the workers' observations once. Raises rollback and store errors."""
+        """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
         if self._is_released.is_set():
             self._is_released.clear()
             if self._job.publishing.hold is not None:
@@ -133,7 +132,7 @@ class PublishingGuard:
         self._is_released.set()
 
     def _take_in(self) -> dict[Hashable, WorkerHeartbeat]:
-        """Record the workers' observations, and return the workers that are reading or waiting for records."""
+        """Record the workers' data statistics, and return the heartbeats of the active workers."""
         job = self._job
         live: dict[Hashable, WorkerHeartbeat] = {}
         now_s = job.clock.monotonic_s()
@@ -159,12 +158,12 @@ class PublishingGuard:
         self._later.append((window, newest.at))
 
     def _record_good(self, number: int) -> None:
-        """Advance the last good checkpoint to before this good window, whose end may already have been bad."""
+        """Mark the newest checkpoint from before time window `number` as the last known good checkpoint."""
         while self._later and self._later[0][0] < number:
             self._good = self._later.popleft()[1]
 
     def _go_on(self) -> None:
-        """Roll back or release the hold, if the window that just closed allows it."""
+        """Roll back or resume publishing, if the latest time window shows that the data is normal again."""
         guard = self._guard
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
         if rolls_back and self._good is not None:
@@ -260,7 +259,7 @@ class PublishingGuard:
             )
 
     def _restore(self) -> None:
-        """Load the baseline and the hold from the store."""
+        """Load the baseline statistics, and whether publishing is blocked, from the store."""
         job = self._job
         if job.plan.store is None:
             return

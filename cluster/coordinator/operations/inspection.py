@@ -1,4 +1,4 @@
-"""Inspect tables, rows and slots across all shards, and delete expired rows."""
+"""Inspect embedding tables, rows and features across all shards, and delete expired rows."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[In
 def inspect_slot(
     job: CoordinatorContext, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
-    """Summarize a slot across all shards. Raises UnknownTableError, SpecError, ShardUnavailableError."""
+    """Summarize the embeddings of one feature across all shards. Raises the same errors as inspect_fid()."""
     by_shard = _request_all(
         job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
     )

@@ -222,7 +222,7 @@ def _is_ready(report: ModelsReport, name: str) -> bool:
 
 
 def _behind_s(report: ModelsReport, name: str) -> float | None:
-    """Return a model's event-time lag behind the most recent model, or None if it is untrained."""
+    """Return the seconds of event time by which a model lags the freshest served model, or None if untrained."""
     newest = {one.name: one.newest_event_ts_us for one in report.models if one.ready}
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
 

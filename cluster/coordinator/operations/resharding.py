@@ -47,15 +47,15 @@ def reshard(
     requested: WaitReporter = NO_REPORTER,
     turn: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> ReshardReport:
-    """Change the number of shards.
+    """Change the number of shards of a running job.
 
     1. Create instances for the new shards, while training and other operations continue.
-    2. Enter `turn`, and pause the workers with all shards at one position.
+    2. Take the operation lock `turn`, and pause the workers with all shards at the same stream offsets.
     3. Commit the current state.
-    4. Write base snapshots of the new shards, under a generation of their own.
+    4. Write base snapshots of the new shards, under a new generation (fencing token).
     5. Restore each new shard, if possible in a process that is not a leader.
-    6. Make those processes lead at the next generation.
-    7. Commit their base snapshots.
+    6. Make those processes the leaders, at the next generation.
+    7. Commit the new base snapshots.
     8. Publish the new leaders atomically.
     9. Resume the workers, and stop surplus instances once the replicas have switched.
 
@@ -83,7 +83,7 @@ def reshard(
 
 
 def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> ReshardReport:
-    """Run steps 2 to 8. Validate again, because another operation may have changed the job."""
+    """Validate the request again and reshard while the operation lock is held (steps 2 to 8 of reshard())."""
     job = coordinator.job
     store, specs = _checked(coordinator, shards)
     before = job.shards
@@ -129,7 +129,7 @@ def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> 
 def _commit(
     coordinator: Coordinator, store: CheckpointStore, chains: Sequence[ShardChain]
 ) -> Manifest:
-    """Make a checkpoint of the new shards. After an error, the store continues with the old ones."""
+    """Commit a checkpoint of the new shards. If that fails, the store keeps the old shard layout."""
     before = store.chains
     store.begin_chains(chains)
     try:
@@ -157,7 +157,7 @@ def plan_reshard(coordinator: Coordinator, shards: int) -> ReshardReport:
 
 
 def _seated(job: CoordinatorContext) -> int:
-    """Count the shards that have instances, including old shards that replicas still follow."""
+    """Count the shards that have processes, including old shards that replicas still read from."""
     shards = job.shards
     while job.fleet.instances(shards):
         shards += 1

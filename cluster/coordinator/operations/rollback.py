@@ -51,15 +51,15 @@ def prepare_rollback(
 def roll_back(
     coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter = NO_REPORTER
 ) -> RollbackReport:
-    """Roll back to a checkpoint, and read the stream again from there.
+    """Roll the model back to a checkpoint, and replay the stream from that checkpoint's offsets.
 
-    1. Pause the workers with all shards at one position, and lock out other changes.
+    1. Pause the workers with all shards at the same offsets, and lock out other changes.
     2. Commit the current state, so that the rollback can be undone.
-    3. Draw a generation.
-    4. Roll back every leader. Its followers receive the difference as its next block.
-    5. Seal, save and commit, with the target's worker state and the new skip ranges.
+    3. Get a new generation (fencing token).
+    4. Roll back every shard leader. Standbys and replicas receive the difference as a normal update.
+    5. Commit a checkpoint with the target's worker state and the new skip ranges.
     6. Revoke the workers' assignments, so that they get new ones.
-    7. Publish the new generation, under which no worker uses the old skip ranges, and resume the workers.
+    7. Publish the new generation, which fences workers with the old skip ranges, and resume the workers.
 
     Step 5 is the commit point. After a crash or error before it, the shards are restored from step 2, because
     a rolled-back shard may have trained on a range that the job still skips. Canceling is possible before
@@ -110,9 +110,10 @@ def roll_back(
 
 
 def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:
-    """Commit the current state, and return the report of a dry run of roll_back(). Training continues.
+    """Report what a rollback would change, without performing it. Commits a checkpoint while training
+    continues.
 
-    Loads one shard at a time, or two if the changed rows are unknown. Raises as roll_back() does.
+    Loads one shard at a time, or two if the changed rows are unknown. Raises the same errors as roll_back().
     """
     job = coordinator.job
     store, target, left_out = _checked(job, epoch, skips)

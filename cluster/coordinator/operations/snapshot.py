@@ -1,4 +1,4 @@
-"""Create snapshots (named checkpoints with all shards at one position), and list and prune checkpoints."""
+"""Create named snapshots of a running job, and list and prune its checkpoints."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def prepare_snapshot(coordinator: Coordinator, name: str, requested: WaitReporte
 def create_snapshot(
     coordinator: Coordinator, name: str, requested: WaitReporter = NO_REPORTER
 ) -> Checkpoint:
-    """Commit a checkpoint and keep it under a name.
+    """Commit a checkpoint and keep it as a named snapshot.
 
     1. Validate the name.
-    2. Pause the workers with all shards at one position.
-    3. Seal, save and commit, then resume the workers.
+    2. Pause the workers with all shards at the same stream offsets.
+    3. Commit the checkpoint, then resume the workers.
     4. Pin the checkpoint. A crash or cancellation before this leaves an ordinary checkpoint.
 
     Raises NoStoreError, SpecError, JobBusyError, StoreError, ShardUnavailableError.
@@ -99,9 +99,9 @@ def check_name(store: CheckpointStore, name: str) -> None:
 
 
 def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoint:
-    """Pin the first checkpoint at or after an epoch under a name. Raises NoCheckpointError, StoreError.
+    """Create a named snapshot of the first checkpoint at or after model version `epoch`.
 
-    A slow store merges epochs, so the epoch itself may have no checkpoint.
+    Not every model version has a checkpoint. Raises NoCheckpointError, StoreError.
     """
     with store.reading() as catalog:
         at = next((point.at for point in catalog.checkpoints() if point.at.epoch >= epoch), None)
@@ -114,7 +114,7 @@ def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoi
 
 
 def await_checkpoint(coordinator: Coordinator, requested: WaitReporter) -> None:
-    """Wait for a checkpoint in flight, so that workers are not paused while a slow store finishes it."""
+    """Wait for any checkpoint in progress. Call this before pausing workers, to keep the pause short."""
     with coordinator.checkpoints.alone(requested):
         pass
 
@@ -122,7 +122,7 @@ def await_checkpoint(coordinator: Coordinator, requested: WaitReporter) -> None:
 def await_maintenance(
     job: CoordinatorContext, store: CheckpointStore, requested: WaitReporter
 ) -> None:
-    """Wait for a running compaction. Unlike the wait to pause compaction, this one can be canceled."""
+    """Wait for a running compaction of the store to finish. The wait can be canceled."""
     by_s = job.clock.monotonic_s() + PAUSE_TIMEOUT_S
     while store.status().compacting and job.clock.monotonic_s() < by_s:
         requested.waits_for("a compaction of the store to end")

@@ -46,7 +46,7 @@ _JOIN_S = 30.0
 
 
 class LocalInstance:
-    """An in-process cluster.coordinator.fleet.ShardInstance, whose server is never restarted."""
+    """A shard instance whose server runs in this process and is never restarted."""
 
     def __init__(self, name: str, server: ShardServer) -> None:
         self.name = name
@@ -100,7 +100,7 @@ class LocalWorker:
 
 
 class LocalFleet:
-    """An in-process cluster.coordinator.fleet.Fleet. Nothing fails separately, so nothing is restarted.
+    """Runs a job's shard servers, workers and replicas in this process. Nothing is ever restarted.
 
     on_batch: Observes every trained batch. open_stream: Overrides the plan's stream.
     impressions: Appends the replicas' impressions. Set it before starting them.
@@ -181,7 +181,7 @@ class LocalFleet:
         return run_in_place
 
     def absent(self) -> Mapping[str, str]:
-        """Return nothing, because threads do not fail separately."""
+        """Return an empty mapping, because a single-process job has no separate processes that could be down."""
         return {}
 
     def nudge(self) -> None:
@@ -193,7 +193,7 @@ class LocalFleet:
             self._changed.notify_all()
 
     def wait_for_change(self, timeout_s: float) -> bool:
-        """Wait for a worker to exit or for nudge(). Nothing else changes in one process."""
+        """Wait until a worker exits or nudge() is called. Return False on timeout."""
         with self._changed:
             return self._changed.wait(timeout_s)
 
@@ -246,7 +246,7 @@ class LocalFleet:
         coordinator: Coordinator,
         hand_over: Callable[[Plan, ReplicaCoordination, Connect], list[ReplicaProcess]],
     ) -> None:
-        """Take over the replicas that served while this process waited for the lease, instead of starting any."""
+        """Reuse the replicas that were already serving while this process waited for the store's lease."""
         self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:
@@ -316,7 +316,7 @@ class LocalFleet:
 
 
 class _UntilClosed:
-    """A view of the coordinator that never tells replicas to stop, so they keep serving after training ends."""
+    """A coordinator wrapper that never tells replicas to stop, so that they keep serving after training ends."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator

@@ -167,10 +167,11 @@ class LocalRun:
         self.fleet.start_replicas(self.coordinator)
 
     def leave(self, notice_s: float) -> None:
-        """Free the ports and streams for the next lease holder, while training continues. Thread-safe.
+        """Stop serving and free the ports and event streams for the next process. Training continues.
+        Thread-safe.
 
         1. The servers report not ready, and keep serving for `notice_s`.
-        2. They finish the requests in flight and write their impressions.
+        2. The servers finish the requests in flight and write their impressions.
         3. The events service and the joiner stop.
         """
         stop_together(self.fleet.replica_processes, notice_s)  # 1, 2

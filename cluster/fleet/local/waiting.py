@@ -1,6 +1,6 @@
-"""Serve another process's checkpoints while waiting for the store's lease (docs/adr/0064).
+"""Serve another process's checkpoints while waiting to take over its training (docs/adr/0064).
 
-After taking the lease, the process keeps its servers and feeds them from its own shards.
+Once this process holds the store's lease, its servers keep running and get updates from its own shards.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ _NO_LEADERS = RoutingTable((0, 0), ())
 
 
 class WaitingProcess:
-    """A process that serves but does not train yet. Only replica_heartbeat() is thread-safe.
+    """A process that serves a store's checkpoints while it waits for the lease that allows it to train.
 
-    `replicas` is empty until the store has a checkpoint.
+    `replicas` is empty until the store has a checkpoint. Only replica_heartbeat() is thread-safe.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class WaitingProcess:
         clock: Clock,
         notify: Callable[[str], None],
     ) -> None:
-        """Raises NoStoreError, SpecError, StoreError."""
+        """Open the job's checkpoint store. Raises NoStoreError, SpecError, StoreError."""
         if plan.store is None:
             raise NoStoreError("waiting for another process")
         if plan.serve.parts > 1:
@@ -167,7 +167,7 @@ class WaitingProcess:
         return self._fleet[1](leader, shards)
 
     def _look(self, stop: threading.Event, on_serving: Callable[[], None]) -> None:
-        """Update the replicas from the store, to match what the job's own servers serve."""
+        """Load the newest published weights from the checkpoint store, starting the replicas if necessary."""
         if not self.replicas:
             newest = CheckpointCatalog(self._location).newest_intact()
             if newest is not None and newest.holds_all_shards and self._begin(newest, stop):
@@ -182,7 +182,7 @@ class WaitingProcess:
             self._report("weights", f"keeping the current weights: {_why_stale(error)}")
 
     def _heeds_hold(self) -> bool:
-        """Load the last good checkpoint when the guard starts a hold, and return whether it is holding."""
+        """Return whether the anomaly guard is blocking updates, and if so serve the last good checkpoint."""
         holds = is_held(self._location)
         if holds and not self._is_held:
             self._load(CheckpointCatalog(self._location).named(LAST_GOOD))
@@ -256,7 +256,7 @@ class WaitingProcess:
         return partial(relay.append_records, settings.stream)
 
     def _read_models(self) -> None:
-        """Load the store's list of served models, all or nothing, because a replica gets each version once."""
+        """Load the list of served models from the store. If any model is unreadable, keep the previous list."""
         plan = self._plan
         if plan.follow_model is None or plan.serve.processes > 1:
             return

@@ -1,4 +1,4 @@
-"""The actor classes of a job's processes, built from the shipped job.
+"""The Ray actor classes for a job's workers and replicas, and the factory that configures all its actors.
 
 Each actor compiles its kernels before it responds to hello().
 """
@@ -51,9 +51,10 @@ _FLUSH_S = 200.0
 
 @dataclass(slots=True)
 class JobActorFactory:
-    """The cluster.fleet.ray.ray_fleet.ActorFactory of a job. See names.replica_name for `run`.
+    """Provides the class and constructor arguments of each of a job's Ray actors.
 
     access: The job's internal credentials. store: The store's URL. events: Where the events service runs.
+    run: The run number, which distinguishes new replicas from those they replace.
     learned: The coordinator's model, which fixes the feature slots. Set it before creating workers or
         replicas.
     """
@@ -99,7 +100,10 @@ class JobActorFactory:
 
     def _known(self) -> TrainedModel:
         if self.learned is None:
-            raise RuntimeError("an actor was made before the coordinator chose the model")
+            raise RuntimeError(
+                "cannot create a worker or replica actor before the coordinator has chosen the model "
+                "to resume from"
+            )
         return self.learned
 
 
@@ -114,14 +118,14 @@ class WorkingWorker(WorkerActor):
         events_at: str | None,
         number: int,
     ) -> None:
-        """Raises the errors of resolving the job, and SourceError if the stream is missing."""
+        """Create the worker and start training. Raises job-file errors or SourceError."""
         set_up_process(self)
         super().__init__(partial(_make_worker, job, learned, access, events_at, number))
         self.run()
 
 
 class ServingReplica(ReplicaActor):
-    """A replica actor that starts when created. If it shares ports with another replica, it listens once ready."""
+    """A serving replica's Ray actor. If it shares a port with another replica, it listens only when ready."""
 
     def __init__(
         self,
@@ -132,7 +136,7 @@ class ServingReplica(ReplicaActor):
         number: int,
         run: int,
     ) -> None:
-        """Raises the errors of resolving the job, and ServerStartError."""
+        """Create the replica and start it. Raises job-file errors or ServerStartError."""
         set_up_process(self)
         self._plan = plan = job.plan(source=False).fitted(learned)
         self._claims = ExitStack()
@@ -148,7 +152,7 @@ class ServingReplica(ReplicaActor):
             self.run()
 
     def standing(self) -> dict[str, Any]:
-        """Return the state that a replacing run needs, as plain values that any release can read."""
+        """Return the replica's state for `trilith serve --replace`, in a format that any release reads."""
         process, serve = self._process, self._plan.serve
         return {
             "is_answering": process.is_answering,

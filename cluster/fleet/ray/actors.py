@@ -57,10 +57,10 @@ def make_member(
 def make_coordinator(
     job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection
 ) -> ActorHandle:
-    """Start the coordinator's actor on the machine of its granted placement group. Raises ValueError.
+    """Start the coordinator's actor on the machine reserved by its placement group. Raises ValueError.
 
-    If it needs only CPUs, the group holds them and the actor requests none. Ray can then restart it at once
-    on a full cluster, which matters because no standby takes over without a coordinator.
+    A coordinator that needs only CPUs leaves them reserved in the group and requests none itself. This lets
+    Ray restart it immediately on a full cluster. Shard failover cannot happen without a coordinator.
     """
     name = coordinator_name(job)
     strategy: object
@@ -112,7 +112,7 @@ def end(name: str) -> None:
 def end_hung(actor: ActorHandle, name: str) -> None:
     """Kill an unresponsive actor's process so that Ray restarts it. Does not block.
 
-    Ray takes six seconds to kill a stopped process, but a task on its machine takes less than one.
+    A task on the actor's machine sends SIGKILL, because ray.kill() takes six seconds on a suspended process.
     """
     process = begun_actors().get(name)
     ray.kill(actor, no_restart=False)
@@ -163,5 +163,5 @@ def _make(
 
 @cache
 def _remote_class(actor: type) -> Any:
-    """Return the Ray actor class. Cached, because Ray never frees one and restarts request it many times."""
+    """Return ray.remote(actor). The result is cached because Ray never frees actor classes."""
     return ray.remote(actor)

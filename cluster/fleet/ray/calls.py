@@ -31,7 +31,7 @@ def call(
 
 
 def result_of(where: str, what: str, requested: ObjectRef, deadline_s: float) -> Any:
-    """Wait for the result of a call or task, which error messages name `what`. Raises as call() does."""
+    """Wait for the result of a Ray call. Raises ShardUnavailableError on a timeout, or the call's own error."""
     try:
         return ray.get(requested, timeout=deadline_s)
     except GetTimeoutError as error:

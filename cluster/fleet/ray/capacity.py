@@ -36,12 +36,12 @@ class Machine:
     held: Mapping[str, float] = field(default_factory=dict)
 
     def left_to_others(self) -> dict[str, float]:
-        """Return the resources that would be free if only this job ran on the machine."""
+        """Return the machine's total resources minus those that this job holds."""
         return {name: amount - self.held.get(name, 0.0) for name, amount in self.total.items()}
 
 
 def fits(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
-    """Return whether the groups, which must differ only in name, fit into each machine's free resources."""
+    """Return whether identically sized placement groups fit into the machines' free resources."""
     if not rooms:
         return True
     first = rooms[0]
@@ -55,7 +55,7 @@ def fits(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]])
 def find(
     rooms: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
 ) -> str | None:
-    """Describe what could free capacity for the groups. Return "" if they fit now, or None if they never will."""
+    """Return "" if the placement groups fit now, None if they never will, or else a reason to wait."""
     if fits(rooms, [machine.free for machine in machines]):
         return ""
     if may_grow:
@@ -66,7 +66,7 @@ def find(
 
 
 def machines_for(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
-    """Return the current resources of all live machines. See capacity_text() for `beside`."""
+    """Return the resources of all live machines. `beside` lists the job's usage outside its placement groups."""
     free = free_by_node()
     held = _held(job, [(node_id, needs.bundle()) for node_id, needs in beside])
     return [
@@ -100,9 +100,10 @@ def lacking(
     beside: Sequence[tuple[str | None, str, ResourcesSection]],
     free: Mapping[str, Mapping[str, float]],
 ) -> list[PlacementRequest]:
-    """Return the groups that do not fit if the most demanding go first, each to the emptiest machine.
+    """Return the placement groups that do not fit into the free resources.
 
-    `beside` lists single processes as (required node or None, description, resources).
+    Simulates placing the most demanding groups first, each on the emptiest machine. `beside` lists additional
+    single processes as (required node or None, description, resources).
     """
     left = {node: dict(amounts) for node, amounts in free.items()}
     wishes = [
@@ -158,7 +159,7 @@ def scales(status: Mapping[str, Any]) -> bool:
 def awaited_for(
     job: str, rooms: Sequence[PlacementRequest], beside: Sequence[tuple[str, ResourcesSection]]
 ) -> str | None:
-    """Run find() on the current cluster. See capacity_text() for `beside`."""
+    """Return "" if the placement groups fit the cluster now, None if they never will, or a reason to wait."""
     return find(rooms, machines_for(job, beside), may_grow=may_grow())
 
 

@@ -1,4 +1,4 @@
-"""A command's handle on one run of a job on a Ray cluster."""
+"""The client through which a CLI command monitors and stops one run of a job on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -154,9 +154,10 @@ class ClusterRun:
         )
 
     def end_after(self, error: BaseException) -> None:
-        """Clean up after an error in this command. Replicas that may be serving are ended only if the job was told to stop.
+        """Clean up after an error in this command. Raises RunError if processes cannot be stopped.
 
-        A job that this command only attached to is ended only if it has failed to start. Raises as end() does.
+        A job that may be serving keeps running, unless it was told to stop. A job that this command only
+        attached to also keeps running, unless it failed to start.
         """
         if not self._has_finished and not isinstance(error, UnsavedError):
             if self.ended_elsewhere or (self.attached and not self.failed):
@@ -166,7 +167,7 @@ class ClusterRun:
         self.end()
 
     def end(self) -> None:
-        """Remove this run's remaining actors, unless it is detached or another command does. Raises RunError."""
+        """Kill this run's remaining actors, unless it is detached or another command cleans up."""
         name = self.job.name
         if self._is_detached or self.ended_elsewhere or self._is_superseded():
             return
@@ -179,7 +180,7 @@ class ClusterRun:
         end_run(name, self._run, self._notify, self._clock)
 
     def _may_be_serving(self) -> bool:
-        """Return whether clients may depend on a replica of this run. A silent one counts unless the job has never begun."""
+        """Return whether any replica of this run may be serving requests."""
         try:
             own = [one for one in find_replicas(self.job.name) if one.run == self._run]
         except RayError:  # the head is unreachable
@@ -187,7 +188,7 @@ class ClusterRun:
         return any(one.may_response and (self.has_begun or one.state is not None) for one in own)
 
     def _is_superseded(self) -> bool:
-        """Return whether this run's coordinator is gone and another run owns, or will own, what is left."""
+        """Return whether a newer run of the job has replaced this run or is replacing it."""
         name = self.job.name
         found = find_coordinator(name)
         if found is not None:
@@ -220,7 +221,7 @@ class ClusterRun:
         return poll
 
     def _check_there(self) -> None:
-        """Raise ReplacedError or RunError if this run's coordinator is gone. Needs a reachable head."""
+        """Raise ReplacedError or RunError if Ray reports that this run's coordinator is gone."""
         with suppress(RayError):
             self._check_own()
             if find_coordinator(self.job.name) is None:

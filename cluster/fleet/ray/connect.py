@@ -134,7 +134,7 @@ def _dial(address: str, deadline_s: float) -> None:
 
 
 def _ways(address: str, host: str) -> list[str]:
-    """Return the host and the address that Ray substitutes for loopback, which it would retry for minutes."""
+    """Return the hosts to probe: `host`, and the address that Ray uses in its place if `host` is loopback."""
     if address.startswith(_CLIENT):
         return [host]
     meant = internals.resolved_host(host)

@@ -1,6 +1,6 @@
-"""The client through which workers and replicas reach the coordinator's actor by name.
+"""The client through which workers and replicas send heartbeats to the coordinator's Ray actor.
 
-Nothing supervises the coordinator, so a client that finds it hung kills it, and Ray restarts it.
+If the coordinator hangs, this client kills it so that Ray restarts it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class ActorCoordination:
     """A connection from a worker or replica to the coordinator's actor. Not thread-safe."""
 
     def __init__(self, job: str, clock: Clock, run: int = 0) -> None:
-        """`run` is a replica's run number. Coordinators of other runs reject its heartbeats."""
+        """Create the client. Coordinators reject replica heartbeats whose `run` is not their own."""
         self._job = job
         self._run = run
         self._clock = clock
@@ -55,7 +55,7 @@ class ActorCoordination:
         return desired
 
     def _call(self, method: str, *report: object) -> Any:
-        """Raises JobBusyError if there is no response, also if a lookup at Ray's head times out."""
+        """Call a coordinator method. Raises JobBusyError if the coordinator or Ray's head does not respond."""
         try:
             return self._call_current(method, *report)
         except RayError as error:
@@ -88,7 +88,7 @@ class ActorCoordination:
         return begun_actors().get(coordinator_name(self._job))
 
     def _record_silence(self, error: ShardUnavailableError) -> None:
-        """Kill the coordinator if it also misses a pulse. One timeout may be a slow operation or a local pause."""
+        """After a heartbeat timeout, ping the coordinator, and kill it if the ping also times out."""
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet

@@ -95,7 +95,9 @@ class CoordinatorActor:
         start_tracing(self._plan.tracing, job.name)
         self._events_at = None if events is None else events.address
         if self._plan.store is None:
-            raise ValueError("a job without a store was shipped")
+            raise ValueError(
+                "a job on a cluster needs a checkpoint store; set store.url in the job file"
+            )
         self._store_url = self._plan.store.url
         self._is_successor = bool(ray.get_runtime_context().was_current_actor_reconstructed)
         self._process = uuid.uuid4().hex
@@ -141,7 +143,7 @@ class CoordinatorActor:
         """Return at once, to show that the actor is responsive."""
 
     def hear(self, message: str) -> None:
-        """Pass another process's message on to the commands that follow the job."""
+        """Forward a message from another process to the CLI commands that are monitoring the job."""
         self._notify(message)
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
@@ -151,7 +153,7 @@ class CoordinatorActor:
         return self._deltas.receive(request)
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat, run: int) -> DesiredReplicaState:
-        """Handle a heartbeat. Raises JobBusyError for a replica of a superseded run, which must keep serving."""
+        """Handle a replica's heartbeat. Raises JobBusyError if the replica's run has been replaced."""
         if run == self._factory.run:
             desired = self._in_charge().coordinator.replica_heartbeat(heartbeat)
             # Check this last, because a handover in the meantime would make the response say stop.
@@ -160,9 +162,10 @@ class CoordinatorActor:
         raise JobBusyError("this replica's run has been replaced by a newer run")
 
     def look(self, process: str | None, seen: int, follower: str) -> JobPoll:
-        """Return the job's status, with the messages after the first `seen` (all, if `process` is outdated).
+        """Return the job's status and the log messages that the caller has not seen yet.
 
-        `follower` identifies the polling command, so that each command receives the job's final result.
+        process, seen: The coordinator process ID and the message count from the caller's previous poll.
+        follower: Identifies the polling command, so that each command receives the job's final result.
         """
         self._followers.record(follower, ended=self._result is not None)
         running = self._running
@@ -189,7 +192,7 @@ class CoordinatorActor:
         )
 
     def _recent_progress(self, running: RunningJob, *, ended: bool) -> _Progress:
-        """Return the progress and the workers' time by stage. A large job reuses them between heartbeats."""
+        """Return the training progress and the workers' seconds per stage. Large jobs cache both."""
         job, now_s = running.coordinator.job, self._clock.monotonic_s()
         due_s, recent = self._recent
         if ended or recent[0] is None or now_s >= due_s:
@@ -203,10 +206,9 @@ class CoordinatorActor:
         return self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
 
     def hand_over(self) -> dict[str, Any] | None:
-        """Stop the job but leave its replicas serving. Return None if they were already stopped.
+        """Stop the job but leave its replicas serving. Return None if the replicas were already stopped.
 
-        The result has the plain values `examples` and `unsaved` for any release, or is empty if the job never
-        ran.
+        Otherwise returns a dict with `examples` and `unsaved`, or an empty dict if the job never ran.
         """
         if self._running is None and self._failure is not None:
             self._is_handed_over = True
@@ -222,13 +224,12 @@ class CoordinatorActor:
     def _finish(
         self, follower: str, *, digest: bool, hands_over: bool, to_end: bool = False
     ) -> JobResult:
-        """Stop the job.
+        """Stop the job and return its result.
 
         1. Pause the workers, save, and tell workers and replicas to exit.
         2. Read the shards' final state.
-        3. Wait for workers and replicas to exit, then stop the events service that they used.
-        4. Wait until the other following commands have the result, because the caller kills this process
-        next.
+        3. Wait for workers and replicas to exit, then stop the events service.
+        4. Wait until all monitoring commands have the result, because the caller kills this process next.
         """
         with self._finishing:
             if self._result is None:
@@ -263,7 +264,7 @@ class CoordinatorActor:
         return self._running
 
     def _begin(self) -> None:
-        """Start the job. A successor retries until it succeeds."""
+        """Start the job. A restarted coordinator retries until it succeeds."""
         while not self._ended.is_set():
             try:
                 self._start()
@@ -341,7 +342,7 @@ class CoordinatorActor:
         self._step = None
 
     def _is_current(self) -> bool:
-        """Return whether Ray has not given this process up. Ray lists a process only once its constructor has returned."""
+        """Return whether Ray considers this process the live coordinator. May block during startup."""
         until_s = self._clock.monotonic_s() + _LISTED_S
         while (found := is_current_process()) is None and self._clock.monotonic_s() < until_s:
             self._ended.wait(_LISTED_POLL_S)
@@ -377,7 +378,7 @@ class CoordinatorActor:
             running.look()
 
     def _notify(self, message: str) -> None:
-        """Log a message for the following commands, dropping consecutive repeats."""
+        """Log a message for the CLI commands that are monitoring the job, dropping consecutive repeats."""
         self._incidents.record(message)
         if self._said[-1:] != [message] and len(self._said) < _MOST_SAID:
             self._said.append(message)

@@ -48,7 +48,7 @@ def end_all(
 
 
 def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
-    """Kill one run of a job, sparing older replicas and their events service. Raises as end_all() does."""
+    """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
     old = [one for one in find_replicas(job, but_run=run) if one.may_response] if run else []
     keeps_events = bool(old) and _takes_events(job)
     end_all(job, clock, but=old, keeps_events=keeps_events)

@@ -33,10 +33,10 @@ class EventsHello:
 
 
 class EventsActor:
-    """The events service and joiner as a Ray actor. After a kill at any moment, it resumes from its folder."""
+    """The events service and joiner as a Ray actor. If killed, it resumes from the event streams on disk."""
 
     def __init__(self, job: Shipped) -> None:
-        """Raises the errors of resolving the job."""
+        """Start the events service and the joiner. Raises job-file errors."""
         set_up_process(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
@@ -77,7 +77,7 @@ class EventsActor:
 
 
 def _notify(job: str, message: str) -> None:
-    """Log a warning, and forward it to the commands that follow the job."""
+    """Log a warning, and forward it to the CLI commands that are monitoring the job."""
     logger.warning("%s", message)
     with suppress(RayError):  # the head is unreachable
         coordinator = find_coordinator(job)

@@ -30,7 +30,7 @@ _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound
 
 
 class MachineGoneError(ValueError):
-    """The machine that holds a job's streams has left the cluster."""
+    """The machine that stores a job's event streams has left the cluster."""
 
     def __init__(self, machine: str) -> None:
         super().__init__(
@@ -60,7 +60,8 @@ class EventsPlace:
 
 
 def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
-    """Return the machine that has the streams, or else one with capacity, preferably this one.
+    """Choose the machine for the events service: the one that stores the event streams, or else one with
+    capacity.
 
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """

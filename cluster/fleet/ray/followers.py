@@ -1,4 +1,4 @@
-"""Track the commands that follow a job on a cluster, and whether each has seen it end."""
+"""Track the CLI commands that are monitoring a cluster job, and whether each has received its final result."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _GONE_S = 2.0
 
 
 class Followers:
-    """The commands that poll a job. Thread-safe."""
+    """A registry of the CLI commands that poll a job for its status. Thread-safe."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -22,7 +22,7 @@ class Followers:
         self._reported: set[str] = set()
 
     def record(self, follower: str, *, ended: bool) -> None:
-        """Record a poll. A poll that follows a response with `ended` confirms that response."""
+        """Record a status poll. If the previous response reported the job's end, this poll acknowledges it."""
         with self._changed:
             if follower in self._reported:
                 self._seen_s.pop(follower, None)
@@ -33,12 +33,12 @@ class Followers:
                 self._reported.add(follower)
 
     def wait_reported(self, *, but: str) -> None:
-        """Wait until every live follower except `but` has seen the job end."""
+        """Wait until every monitoring command except `but` has seen the job end."""
         with self._changed:
             self._changed.wait_for(lambda: self.are_reported(but=but), _GONE_S)
 
     def are_reported(self, *, but: str) -> bool:
-        """Return whether every live follower except `but` has seen the job end."""
+        """Return whether every monitoring command except `but` has seen the job end."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:
             return all(seen_s <= since_s for who, seen_s in self._seen_s.items() if who != but)

@@ -1,4 +1,4 @@
-"""Watch the cluster's head, and exit cleanly before Ray kills the driver over a long outage."""
+"""Monitor the Ray head node. In a long outage, exit with a clear message before Ray kills this process."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def head_watched(
     notify_s: float = _NOTIFY_S,
     lost_s: float | None = None,
 ) -> Iterator[None]:
-    """Check in the background that the head's host:port accepts connections.
+    """Check in the background that the Ray head node accepts connections.
 
-    `notify` reports an outage after `notify_s`, and its end. `end` is called after `lost_s`, because Ray calls no
-    longer return by then. By default, `lost_s` follows Ray's own timeout.
+    `notify` is called when an outage has lasted `notify_s` seconds, and when it ends. `end` is called to exit
+    the process after `lost_s` seconds, which by default is shortly before Ray's own timeout.
     """
     limit_s = _WAITED_SHARE * _reconnect_timeout_s() if lost_s is None else lost_s
     stop = threading.Event()

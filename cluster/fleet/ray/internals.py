@@ -1,6 +1,6 @@
-"""All uses of Ray's private APIs.
+"""Wrappers for all private Ray APIs that Trilith uses.
 
-If a Ray release lacks one of them, the job continues without it and logs one warning.
+If a Ray release lacks one of these APIs, the job continues without it and logs one warning.
 """
 
 from __future__ import annotations
@@ -74,9 +74,10 @@ def begun_actors() -> Mapping[str, ActorProcess]:
 
 
 def is_current_process() -> bool | None:
-    """Ask the head whether this process is the one that runs its actor. Waits while the head is away.
+    """Return whether Ray considers this process the live instance of its actor. Blocks while the head node is
+    down.
 
-    Returns False if Ray has given the process up, and None while the actor is starting or restarting. Returns True outside of actors.
+    Returns None while the actor is starting or restarting, and True if this process is not an actor.
     """
     import ray
 
@@ -107,7 +108,7 @@ def preferring(node_id: str) -> dict[str, str]:
 
 
 def actor_id(handle: object) -> object:
-    """Return an actor's ID, which survives restarts but differs from that of a later actor with its name."""
+    """Return a Ray actor's ID. The ID survives restarts, but a new actor with the same name gets a new ID."""
     found = getattr(handle, "_actor_id", None)
     if found is None:
         _report(

@@ -111,7 +111,7 @@ def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]
 
 @dataclass(frozen=True, slots=True)
 class _Launch:
-    """The three ways to get a run of a job on the connected cluster: attach, start and replace."""
+    """Attaches to, starts or replaces a job on the connected Ray cluster."""
 
     job: Shipped
     wanted: ResumeSpec
@@ -120,7 +120,7 @@ class _Launch:
     clock: Clock
 
     def attach(self) -> ClusterRun | None:
-        """Return the run of this job, or None. Raises JobRunningError if a different job has its name."""
+        """Attach to the job if it is running, else return None. Raises JobRunningError if it differs."""
         from trilith.cluster.fleet.ray.actors import find_coordinator
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
@@ -197,7 +197,7 @@ class _Launch:
             return self._begin(plan, nodes, events, run=run)  # 3
 
     def _look_around(self, plan: Plan) -> tuple[int, EventsPlace | None]:
-        """Return the node count and the events service's location. Raises as check_nodes() and find_place() do."""
+        """Check the cluster's machines, and return their number and the location of the events service."""
         from trilith.cluster.fleet.ray.events_place import find_place
         from trilith.cluster.fleet.ray.probe import check_nodes
 

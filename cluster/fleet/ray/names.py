@@ -28,7 +28,7 @@ def shard_group_name(job: str, shard: int) -> str:
 
 
 def replica_name(job: str, number: int, run: int) -> str:
-    """Return a replica's actor name. `run` is 0, or higher than that of every replica being replaced."""
+    """Return a replica's actor name. The run number `run` distinguishes new replicas from those they replace."""
     return f"{job}.replica-{number}" + (f".{run}" if run else "")
 
 
@@ -44,13 +44,13 @@ def replica_group_name(job: str, first: int) -> str:
 
 
 def first_replica_in(job: str, name: str) -> int | None:
-    """Invert replica_group_name(), or return None for other groups."""
+    """Parse the first replica number from a placement group's name, or return None for other groups."""
     found = re.fullmatch(re.escape(job) + r"\.replicas(?:-from-(\d+))?", name)
     return None if found is None else int(found[1] or 0)
 
 
 def replacing_name(job: str) -> str:
-    """Return the name of the placement group that a replacing command holds as its lock."""
+    """Return the name of the placement group that serves as the lock for replacing a job."""
     return f"{job}.replacing"
 
 

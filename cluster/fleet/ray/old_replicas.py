@@ -1,4 +1,4 @@
-"""The replicas of a job's earlier runs, which keep serving their weights until the new replicas are ready."""
+"""Manage the replicas of a job's earlier runs, which keep serving until the new replicas are ready."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _POLL_S = 0.25
 
 @dataclass(frozen=True, slots=True)
 class FoundReplica:
-    """A replica's actor and its ServingReplica.standing, which is None if it is unresponsive or too old."""
+    """A replica's Ray actor and its reported state, which is None if the replica could not be queried."""
 
     name: str
     number: int
@@ -44,7 +44,7 @@ class FoundReplica:
 
     @property
     def may_response(self) -> bool:
-        """Whether clients may depend on this replica."""
+        """Whether this replica may be serving requests."""
         if self.state is None:
             return hasattr(self.handle, "state")
         return bool(self.state["is_answering"])
@@ -71,7 +71,7 @@ def leave_behind(replicas: Sequence[FoundReplica]) -> None:
 
 
 def retire(replicas: Sequence[FoundReplica]) -> None:
-    """Kill replicas, after the responsive ones have given notice and finished their requests in parallel."""
+    """Stop replicas gracefully and in parallel, then kill their actors."""
     limits_s = [one.state["stop_s"] for one in replicas if one.state is not None]
     stopping = {one.name: one.handle.stop.remote() for one in replicas if one.state is not None}
     _answers(stopping, max(limits_s, default=0.0))

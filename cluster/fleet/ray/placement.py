@@ -71,14 +71,14 @@ class PlacementRequest:
 
 
 def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
-    """Return the coordinator's group. It prefers this machine, where the user can reach loopback ports."""
+    """Return the coordinator's placement group request. It prefers this machine, for loopback access."""
     here = ray.get_runtime_context().get_node_id()
     needs = plan.resources.coordinator
     return PlacementRequest(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
 
 
 def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequest:
-    """Return the group for all instances of one shard."""
+    """Return the placement group request for one shard's leader and standbys."""
     return PlacementRequest(
         shard_group_name(job, shard),
         f"shard {shard}" + (" and its standby" if plan.standbys else ""),
@@ -91,7 +91,8 @@ def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequ
 def job_placements(
     job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None
 ) -> list[PlacementRequest]:
-    """Return the groups that a job starts with, except the coordinator's. `plan.replicas` must be set.
+    """Return the placement group requests for a job's shards, workers and replicas. `plan.replicas` must be
+    set.
 
     `kept` is the result of replica_groups(). Those replicas need no new group.
     """
@@ -121,7 +122,7 @@ def replica_groups(job: str) -> dict[str, range]:
 
 
 def is_as_wanted(room: PlacementRequest) -> bool:
-    """Return False if an existing group of this name has other resources per bundle or another strategy."""
+    """Return False if a placement group with this name exists but has different resources or strategy."""
     return all(
         (group["bundles"][0], group["strategy"]) == (room.bundles[0], _STRATEGY[room.apart])
         for group in placement_group_table().values()
@@ -143,10 +144,10 @@ def reserve(
     num_cpus: float | None = None,
     on_wait: Callable[[Sequence[PlacementRequest]], None] | None = None,
 ) -> None:
-    """Create the missing groups and wait for them, all or nothing. Raises ClusterTooSmallError.
+    """Create the missing placement groups and wait for them, all or nothing. Raises ClusterTooSmallError.
 
-    `num_cpus` is the whole job's need, for the error message. `on_wait` is called repeatedly with the pending
-    groups, and may raise to end the wait.
+    `num_cpus` is the job's total CPU count, for the error message. `on_wait` is called repeatedly with the
+    pending groups, and may raise to end the wait.
     """
     clock = clock or SystemClock()
     there = _names()
@@ -167,7 +168,7 @@ def reserve(
 
 
 def _wait_for_preferred(room: PlacementRequest, clock: Clock) -> None:
-    """Wait briefly for capacity on the preferred machine: the head learns late of what an earlier run has just released."""
+    """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
     if room.preferred_node is None:
         return
     until_s, pause = clock.monotonic_s() + _RELEASE_S, threading.Event()
@@ -216,7 +217,7 @@ def find_group(name: str) -> PlacementGroup:
 
 
 def node_of(room: str) -> str:
-    """Return the ID of the node with a granted group's first bundle. Raises ValueError if there is no group."""
+    """Return the ID of the node that holds a placement group's first bundle. Raises ValueError."""
     node_id: str = placement_group_table(find_group(room))["bundles_to_node_id"][0]
     return node_id
 
@@ -230,7 +231,7 @@ def release(job: str, names: Sequence[str] | None = None) -> None:
 
 
 def wait_released(names: Sequence[str], clock: Clock) -> bool:
-    """Wait until these groups are gone. Return False on timeout."""
+    """Wait until these placement groups are removed. Return False on timeout."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while _names().intersection(names):
         if clock.monotonic_s() >= until_s:

@@ -1,4 +1,4 @@
-"""The coordinator's ShardPort for a shard that runs in a Ray actor."""
+"""The client through which the coordinator calls a shard server that runs in a Ray actor."""
 
 from __future__ import annotations
 

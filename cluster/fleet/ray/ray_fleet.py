@@ -1,4 +1,4 @@
-"""The Ray fleet, with one actor per shard instance, worker and replica."""
+"""Run a job's processes on Ray, with one actor per shard instance, worker and replica."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class ActorFactory(Protocol):
 
     @property
     def run(self) -> int:
-        """The run number. See names.replica_name."""
+        """The run number, which distinguishes new replicas from those they replace."""
         ...
 
     @property
@@ -105,7 +105,7 @@ class ActorInstance:
 
 
 class RayFleet:
-    """A cluster.coordinator.fleet.Fleet on Ray. The plan's placement groups must already be reserved.
+    """Starts and supervises a job's processes as Ray actors. The placement groups must already be reserved.
 
     `plan.replicas` must be set. After a resharding, the existing groups determine the shard count. `notify`
     reports processes that die or return.
@@ -335,7 +335,7 @@ class RayFleet:
             self._watch.add([instance.member for instance in instances])
 
     def _replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
-        """Describe a replica's actor. In a replacing run, it shares its predecessor's bundle and requests no CPU."""
+        """Describe a replica's actor. A replacement replica reuses the old replica's resources."""
         job, run = self._job, self._factory.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers

@@ -51,8 +51,7 @@ _NOT_NOW = {
 def replacement_lock(job: str) -> Iterator[None]:
     """Hold the cluster-wide lock for replacing a job. Raises NotReplacedError.
 
-    The lock is a placement group, because its name is unique, it dies with its driver, and it needs no
-    process.
+    The lock is a named placement group, which Ray removes if this process dies.
     """
     try:
         group = placement_group([{"memory": 1}], name=replacing_name(job))
@@ -195,7 +194,7 @@ def _check_room(
 
 
 def _held_beside(job: str) -> list[Any]:
-    """Request the node and resources (actors.held_here) of each actor outside a placement group, such as an older coordinator."""
+    """Return the node and resources of each of the job's actors that runs outside a placement group."""
     found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
     return [
         call(name, handle, "held", _CALL_TIMEOUT_S)

@@ -17,7 +17,7 @@ class JobPoll:
     """The current status of a job on a cluster.
 
     process: The coordinator's process ID. said: The new messages for the user.
-    step: The current startup step. It is None once training runs, and `progress` is None until then.
+    step: The current startup step, or None once training runs. progress: None during startup.
     ended: The stream has ended. result: Set after a graceful stop.
     serving, http, admin, events, page: The addresses of the replicas and services.
     stages: The workers' seconds per stage (worker.stages).
@@ -54,7 +54,7 @@ class JobResult:
 
 
 def stages_of(workers: Iterable[WorkerHeartbeat]) -> dict[str, float]:
-    """Return the seconds per stage, summed over all workers."""
+    """Return the seconds spent in each stage of the training loop, summed over all workers."""
     spent_s: dict[str, float] = {}
     for worker in workers:
         for stage, seconds in worker.stages.items():

@@ -1,4 +1,4 @@
-"""The actor of a shard instance. It imports as little as possible, because its restart stalls training."""
+"""The Ray actor for a shard server. Imports are kept minimal, because a slow restart stalls training."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class JobShardActor(ShardActor):
-    """A shard server's actor, which starts empty."""
+    """The Ray actor for a shard server. It starts without any weights."""
 
     def __init__(self, spec: ShardActorSpec, holds: ShardSpec) -> None:
-        """Compile the kernels for a shard like `holds`, then start the server."""
+        """Compile the kernels for the shard configuration `holds`, then start the server."""
         set_up_process(self)
         warm_up(holds)
         super().__init__(spec)

@@ -31,7 +31,7 @@ class Shipped(Protocol):
         ...
 
     def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
-        """Resolve the plan, opening its source only if `source`. See job.resolve for the rest."""
+        """Build the job's plan. The data source is opened only if `source` is True."""
         ...
 
     def difference(self, other: Shipped) -> str | None:

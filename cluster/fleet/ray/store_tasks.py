@@ -1,4 +1,4 @@
-"""Run store tasks as parallel Ray tasks, each on a machine of its shard, with retries (ADR 0075)."""
+"""Run compaction and resharding as parallel Ray tasks near their shards, with retries (ADR 0075)."""
 
 from __future__ import annotations
 
@@ -77,9 +77,9 @@ class _LostError(Exception):
 
 
 class RayTasks:
-    """A ps.store.tasks.RunTasks on a Ray cluster. Thread-safe.
+    """Runs checkpoint store tasks, such as compaction, on a Ray cluster. Thread-safe.
 
-    `url` is the store's URL as the shards get it. Tasks are canceled when `is_closed` returns True.
+    `url` is the store's URL, with credentials. Tasks are canceled when `is_closed` returns True.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class RayTasks:
     def _start(
         self, task: StoreTask[R], number: int, expected: _Expected, now_s: float
     ) -> _Attempt[R]:
-        """Start an attempt: the first in the shard's placement group, if it has one, and others on any machine."""
+        """Start one attempt at a task. Only the first attempt is placed on the shard's machines."""
         strategy: object = "SPREAD"
         if number == 1:
             with suppress(ValueError):
@@ -170,7 +170,7 @@ class RayTasks:
 
 
 def _cancel(attempt: _Attempt[R]) -> None:
-    """End the process of an unfinished attempt. If that fails, the task still does no harm."""
+    """Cancel an unfinished attempt. Errors are ignored, because a leftover task is harmless."""
     if not attempt.last.is_last:
         with suppress(RayError):
             ray.cancel(attempt.heartbeats, force=True)
@@ -199,7 +199,7 @@ def _run(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
 
 
 def _open(expected: _Expected, task: StoreTask[R]) -> Location:
-    """Open the store. A machine that joined after the start of the job has not been checked yet."""
+    """Open the store, after checking that this machine runs the job's code and sees the same store."""
     node = socket.gethostname()
     if code_fingerprint() != expected.fingerprint:
         raise CodeMismatchError(str(task), node, expected.fingerprint, code_fingerprint())

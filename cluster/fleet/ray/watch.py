@@ -68,7 +68,7 @@ class HangTimeout:
     last_s: float = float("-inf")
 
     def seconds(self, now_s: float, silent: int = 1) -> float:
-        """Return the timeout if `silent` processes are silent. `now_s` excludes pauses of this process."""
+        """Return the timeout in seconds. `silent` is the number of processes that are currently unresponsive."""
         if now_s - self.last_s > _CALM_S:
             self.times = 0
         doubled = min(self.times, _MOST_DOUBLED)
@@ -81,12 +81,12 @@ class HangTimeout:
 
 @dataclass(eq=False)
 class WatchedActor:
-    """One supervised actor, across its restarts. Times are on the watcher's pause-aware clock.
+    """One supervised actor, across its restarts. Timestamps exclude pauses of the supervising process.
 
     actor: Its Ray name. make: Gets or creates the actor. process: The live process's ID, else None.
     fault: Why it is down, if known. is_broken: Ray gave up on it, or it cannot be recreated.
     greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
-    requested_s: When hello_call was sent. begun_s: Since when its process is known to run without responding.
+    requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
     """
 
     name: str
@@ -158,7 +158,7 @@ class ActorWatcher:
             self._members = [one for one in self._members if one not in members]
 
     def miss(self, members: Sequence[WatchedActor]) -> None:
-        """Mark those of these previously started actors that are not up as down."""
+        """Mark any of these actors that are not up as failed, rather than as still starting."""
         with self._changed:
             for member in members:
                 if member.process is None and member.missed_s is None:
@@ -271,7 +271,7 @@ class ActorWatcher:
         member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
 
     def _find_begun(self, members: Sequence[WatchedActor], polled_s: float) -> None:
-        """Find processes that run but have never responded. They may have hung before this watcher started."""
+        """Find actors that Ray lists as running but that have never responded to this watcher."""
         unheard = [one for one in members if one.process is None and one.hello_call is not None]
         if not unheard or polled_s - self._requested_ray_s < _PULSE_S:
             return

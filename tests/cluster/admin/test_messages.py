@@ -24,7 +24,9 @@ def test_a_field_without_a_partner_is_rejected() -> None:
         begin: int
         until: int
 
-    with pytest.raises(TypeError, match=r"Range and its message differ in \['end', 'until'\]"):
+    with pytest.raises(
+        TypeError, match=r"Range and its protobuf message .* differ in \['end', 'until'\]"
+    ):
         ReportCodec(Range, pb.Range)
 
 

@@ -1,9 +1,11 @@
-"""Turn an example's values into IDs, embeddings and numbers, as Trilith does. inputs.json describes the features.
+"""Convert raw feature values to the inputs of an exported ONNX model. inputs.json describes the features.
 
-Values are JSON values. An example must include what a server would fill in: computed columns, the vector of a text, event_ts_us
-for time features, and statistics, histories and attributes in the columns that impressions have.
+Examples hold JSON values. They must also include the values that a Trilith server would add: computed
+columns, text embeddings, event_ts_us for time features, and statistics, histories and attributes (named as in
+logged impressions).
 
-A value gets the same meaning as in Trilith, or raises ValueError. Trilith reads more spellings, such as "$5" or a list in a string.
+Each value is interpreted as in Trilith, or raises ValueError. Some formats that Trilith accepts, such as "$5"
+or a list inside a string, are not supported.
 """
 
 import json
@@ -35,7 +37,7 @@ BRACKETED = re.compile(r"\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])")
 
 
 def fids_of(name, example):
-    """Return the IDs that an example has in a feature. Raises ValueError."""
+    """Return an example's feature IDs for the feature `name`. Raises ValueError."""
     feature = INPUTS["ids"][name]
     kind, prefix = feature["kind"], feature["slot"] << 48
     if kind == "cross":
@@ -60,7 +62,7 @@ def fids_of(name, example):
 
 
 def numbers_of(example):
-    """Return the input `numbers` of an example, with NaN for unknown numbers. Raises ValueError."""
+    """Return an example's numeric model inputs, with NaN for missing values. Raises ValueError."""
     found = []
     for name, feature in INPUTS["numbers"].items():
         served = example.get(f"{name} as served")
@@ -109,7 +111,7 @@ def _rows(table):
 
 
 def _rounded(weights, served_as, rows):
-    """Round weights as a server does for a table with served_as."""
+    """Quantize weights to the table's `served_as` precision, as a Trilith server does."""
     if served_as == "float16":
         return np.clip(weights, -65_504, 65_504).astype(np.float16).astype(np.float32)
     if served_as == "int8":
@@ -138,10 +140,12 @@ def _blaming(name):
 
 
 def _member(value, column):
-    """Return the value of a column such as "user.id", which may be nested. None: there is none."""
+    """Return the value of a possibly nested column such as "user.id", or None if it is absent."""
     if not isinstance(value, Mapping):
         if isinstance(value, list) or (isinstance(value, str) and BRACKETED.match(value)):
-            raise ValueError(f"{column!r} is within {value!r:.80}; make that an object")
+            raise ValueError(
+                f"cannot read the nested column {column!r} from {value!r:.80}; give a JSON object"
+            )
         return None
     if column in value:
         return value[column]
@@ -184,7 +188,6 @@ def _is_missing(feature, value):
 
 
 def _single(value):
-    """Return the only value of a list, or a scalar as it is."""
     if isinstance(value, list | tuple):
         if len(value) > 1:
             raise ValueError(f"{value!r:.80} has several values; give one")
@@ -193,7 +196,7 @@ def _single(value):
 
 
 def _several(given, separator):
-    """Return the values of a multi-valued feature that are not missing."""
+    """Return the non-missing values of a multi-valued feature."""
     values = list(given) if isinstance(given, list | tuple) else [given]
     for one in values:
         if isinstance(one, str) and BRACKETED.match(one):
@@ -234,7 +237,7 @@ def _local_time(feature, event_ts_us):
 
 
 def _text(value):
-    """Return the same string for 12, 12.0 and "12", and an empty one for a missing value."""
+    """Convert a value to a canonical string: 12, 12.0 and "12" give "12", and a missing value gives ""."""
     value = value.item() if isinstance(value, np.generic) else value
     if not isinstance(value, str | int | float | None):
         raise TypeError(f"{value!r:.80} is not a string, a number or a boolean")
@@ -248,7 +251,7 @@ def _text(value):
 
 
 def _number(value, missing=None):
-    """Return a value as a float, or NaN if it is missing. missing: its spellings; None: those of the job."""
+    """Convert a value to a float, or to NaN if it is missing. `missing` overrides the missing-value markers."""
     missing = INPUTS["missing_numbers"] if missing is None else missing
     value = _single(value)
     if isinstance(value, str):
@@ -299,7 +302,7 @@ def _scaled(feature, x):
         x = -math.sqrt(-x) if is_learned and x < 0 else math.sqrt(x)
     x = (x - feature["mean"]) / feature["scale"]
     if not is_learned and abs(x) > LARGEST_INPUT:
-        raise ValueError(f"the number is beyond {LARGEST_INPUT:g} once scaled")
+        raise ValueError(f"the scaled value exceeds {LARGEST_INPUT:g}; give a smaller number")
     return x
 
 

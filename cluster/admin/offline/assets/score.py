@@ -14,7 +14,7 @@ SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
 def predict(examples):
     """Return float32[examples, labels]. Each example maps columns to values. Raises ValueError for an unusable value."""
     if not all(isinstance(one, Mapping) for one in examples):
-        raise ValueError("an example is not an object; give one JSON object for each")
+        raise ValueError("each example must be a JSON object that maps column names to values")
     feed = {"numbers": np.array([numbers_of(one) for one in examples], np.float32)}
     for name, field in INPUTS["ids"].items():
         fids = [fids_of(name, one) for one in examples]
