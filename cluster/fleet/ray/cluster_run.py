@@ -37,7 +37,7 @@ _FINISH_S = 600.0
 
 
 class ClusterRun:
-    """One run of a job on the connected cluster. Not thread-safe. See names.replica_name for `run`.
+    """A handle on one run of a job on the connected Ray cluster. Not thread-safe.
 
     attached: The job was already running. has_begun: Training has started. failed: It failed to start.
     ended_elsewhere: Another command stopped the job gracefully and will remove its processes.
