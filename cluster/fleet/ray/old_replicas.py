@@ -46,7 +46,7 @@ class FoundReplica:
     def may_response(self) -> bool:
         """Whether this replica may be serving requests."""
         if self.state is None:
-            return hasattr(self.handle, "state")
+            return hasattr(self.handle, "standing")
         return bool(self.state["is_answering"])
 
 
@@ -59,7 +59,7 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
         if (handle := find_actor(name)) is not None
     ]
     requested = {
-        name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "state")
+        name: handle.standing.remote() for name, *_, handle in actors if hasattr(handle, "standing")
     }
     answers = _answers(requested, _CALL_TIMEOUT_S)
     return [FoundReplica(*actor, answers.get(actor[0])) for actor in actors]

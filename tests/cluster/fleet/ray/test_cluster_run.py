@@ -70,7 +70,7 @@ class Cluster:
 
     def find_replicas(self, _: str) -> list[FoundReplica]:
         self._ask_head()
-        handle = SimpleNamespace(state=None)
+        handle = SimpleNamespace(standing=None)
         return [FoundReplica("replica", 0, 0, handle, one) for one in self.states]
 
     def end_run(self, *_: object) -> None:
