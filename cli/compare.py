@@ -140,7 +140,7 @@ def compare(
 
 
 def learner_server(processes: int | None) -> AbstractContextManager[LearnerServer | None]:
-    """Return a context for the server that forks learners. It yields None for in-process training."""
+    """Return a context manager for the server that forks training processes, or one that yields None."""
     from trilith.tools.compare.learner_server import LearnerServer
 
     # Batches reach the learners through memory files, which need Linux.
@@ -157,7 +157,7 @@ def side_by_side(
     keep_all: bool,
     hashed: bool = False,
 ) -> list[TrialResult]:
-    """Compile the kernels and run the comparison with progress. Without `server`, train in-process."""
+    """Compile the kernels, then train all configurations on one stream. Without `server`, use this process."""
     from trilith.base.clock import SystemClock
     from trilith.job.warmup import warm_up, warm_up_reading
     from trilith.tools.compare.comparison import compare as compare_settings

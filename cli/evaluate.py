@@ -113,7 +113,7 @@ def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str |
     predicted, comma, expected = given.partition(",")
     if not comma:
         raise typer.BadParameter(
-            f"--model {given} is one column; name two, as in score,greedy_score"
+            f"--model needs two comma-separated columns, such as score,greedy_score, but got {given}"
         )
     return predicted, expected
 

@@ -125,7 +125,7 @@ def _plan(job_file: Path, store: str | None) -> Plan:
 
 
 class _Slate(NamedTuple):
-    """The candidate to explain, with the features that its slate shares and the slate's other candidates."""
+    """The candidate to explain, the request's shared features, and the other candidates shown with it."""
 
     context: Mapping[str, FeatureValue]
     candidate: Mapping[str, FeatureValue]
@@ -133,7 +133,7 @@ class _Slate(NamedTuple):
 
 
 def _slate(plan: Plan, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
-    """Parse the options, and warn if the model needs a slate and none is given."""
+    """Parse the candidate options. Warn if the model compares items but no other item was given."""
     from trilith.cli.predict import candidates_in, merged
     from trilith.serving.predict.inputs import input_fields
 
@@ -209,7 +209,7 @@ def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> Exp
 
 
 def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
-    """Return each feature's value for display. A cross shows the values of its members."""
+    """Return each feature's value as display text. A feature cross shows the values that it combines."""
     from trilith.cli.predict import shown
 
     features = {one.name: one for one in plan.examples.features.features}
@@ -248,9 +248,9 @@ def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, Feat
 
 
 def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Contribution, int]]:
-    """Merge the contributions of all statistics of one ID or pair, and count how many were merged.
+    """Sum the contributions of the count features of each ID feature or pair, and return each sum's size.
 
-    Statistics are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
+    Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
     """
     from trilith.model.explanation import Contribution
     from trilith.model.features.statistic import Statistic

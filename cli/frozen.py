@@ -170,7 +170,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
 
 
 def _started(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
-    """Start a server at `listen`, or else at or near the job file's address. Raises ServerStartError."""
+    """Start a server at `listen`. If that is None, use the job file's port, or a free port if it is busy."""
     from trilith.base.clock import SystemClock
     from trilith.serving.starting import start_server, start_with_port_fallback
 

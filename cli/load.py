@@ -143,7 +143,7 @@ def load(
 def _build_requests(
     client: PredictClient, log: str | None, synthetic: SyntheticRequests, most: int, seed: int
 ) -> list[pb.PredictRequest]:
-    """Build the requests, and send the first as a check. `most` limits the number of synthetic ones."""
+    """Build the load test's requests, at most `most` if synthetic, and send the first as a check."""
     import numpy as np
 
     from trilith.cli.terminal.console import console
@@ -175,7 +175,7 @@ def _measure(
     wanted: float | None,
     signals: StopOnSignal,
 ) -> list[RampStep]:
-    """Run one load test, or a ramp of tests. A ramp omits a step that was interrupted."""
+    """Run one load test, or several at increasing rates. An interrupted rate is left out of the results."""
     from trilith.base.clock import SystemClock
     from trilith.cli.load_outcome import progress_of
     from trilith.cli.terminal.console import console

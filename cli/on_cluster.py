@@ -121,7 +121,8 @@ def reject_numbers(**numbers: object) -> None:
     given = [f"--{name.replace('_', '-')}" for name, value in numbers.items() if value]
     if given:
         raise typer.BadParameter(
-            f"{', '.join(given)} is for a cluster; add --cluster auto, or set it in the job file"
+            f"{', '.join(given)} can only be used on a cluster; add --cluster auto, or set it in the "
+            "job file"
         )
 
 
@@ -217,7 +218,7 @@ def serve_on_cluster(
 
 
 def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> bool:
-    """Detach from a serving job on SIGHUP, so that a dropped SSH session does not stop it."""
+    """If SIGHUP arrived, leave a serving job running on the cluster and return True."""
     if signals.signal != signal.SIGHUP or not plan.cluster.replicas:
         return False
     run.detach()
@@ -226,7 +227,7 @@ def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> boo
 
 @contextmanager
 def _ignoring_sighup() -> Iterator[None]:
-    """Ignore SIGHUP while the job starts, until StopOnSignal handles it."""
+    """Ignore SIGHUP while the job starts, so that a closed terminal does not interrupt the startup."""
     before = signal.getsignal(signal.SIGHUP)
     if before == signal.SIG_DFL:
         signal.signal(signal.SIGHUP, lambda *_: None)

@@ -55,7 +55,7 @@ class ReportFile:
     def write(
         self, plan: Plan, progress: RunProgress, metrics: ProgressiveMetrics, found: dict[str, Any]
     ) -> None:
-        """Write the report and print its path. `found` comes from outcome(). Raises as write_page() does."""
+        """Write the run's HTML report and print its path. `found` holds the results from outcome()."""
         import yaml
 
         from trilith.model.event_time import OffsetClock

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from trilith.cluster.progress import RunProgress
 
 _LINE_EVERY_S = 5.0
-# Of a small terminal, less what a terminal echoes of Ctrl-C: on a line of its own it would push the panel up.
+# The width of a small terminal, minus room for the echoed ^C, which would otherwise wrap and move the panel.
 _PANEL_COLUMNS = 80 - len("^C")
 _TRAINING = "training"
 _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
@@ -43,7 +43,7 @@ class Reporter(Protocol):
     """Prints a run's progress. Only notify() is thread-safe; call the other methods from the run's thread."""
 
     def notify(self, message: str) -> None:
-        """Print a permanent message, such as an address or an operator's action."""
+        """Print a message that stays on the screen, such as a server's address."""
         ...
 
     def step(self, message: str) -> None:
@@ -109,7 +109,7 @@ class LineReporter:
         self.notify(f"{message} …")
 
     def progress(self, progress: RunProgress) -> None:
-        """Print a line if one is due, or if elapsed time went backward because of a new coordinator."""
+        """Print a progress line if the state changed, a line is due, or the run's timer restarted."""
         before = self._state
         self._state = _TRAINING if progress.history is not None else state_text(progress)
         went_back = progress.elapsed_s < self._next_s - _LINE_EVERY_S

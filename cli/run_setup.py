@@ -55,9 +55,9 @@ def planned(
 def served_job(
     job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
 ) -> Iterator[LoadedJob]:
-    """Load a job file, and answer health checks on its ports until its servers take them over.
+    """Load a job file, and answer health checks on the job's ports until the real servers start.
 
-    Call it before starting any thread, because it may fork. `http` and `replicas` override the job file.
+    Call this before starting any thread, because it may fork. `http` and `replicas` override the job file.
     """
     from trilith.job.document import ErrorLocations, read_document
     from trilith.job.job_file import checked_job
@@ -79,7 +79,7 @@ def served_job(
 
 
 def resume_spec(plan: Plan, epoch: int | None, reset: Sequence[str] | None) -> ResumeSpec:
-    """Return the checkpoint to resume from. Raises NoStoreError if that needs a missing store."""
+    """Return the checkpoint to resume from and the weights to reset. Raises NoStoreError without a store."""
     from trilith.base.errors import NoStoreError
 
     if plan.store is None and (epoch is not None or reset):
@@ -95,7 +95,7 @@ def compile_kernels(
     duty: ProcessRole = "everything",
     stop: threading.Event | None = None,
 ) -> None:
-    """Compile the kernels before timing or serving starts, with progress. See unless_stopped()."""
+    """Compile the job's numba kernels and show progress. Setting `stop` abandons the compilation."""
     from trilith.base.jit.kernel_folder import is_named
     from trilith.job.warmup import warm_up
 
@@ -106,9 +106,9 @@ def compile_kernels(
 
 
 def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
-    """Run a compilation in a thread, and abandon it if `stop` is set, since it cannot be interrupted.
+    """Run `compile_all` in a background thread, and wait until it finishes or `stop` is set.
 
-    Raises the compilation's error, or CompilingStoppedError (see exit_if_compiling).
+    Raises the compilation's own error, or CompilingStoppedError if `stop` was set first.
     """
     if stop is None:
         compile_all()
@@ -134,9 +134,9 @@ class CompilingStoppedError(Exception):
 
 @contextmanager
 def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterator[None]:
-    """Exit immediately, after inner contexts have closed, if a compilation was abandoned.
+    """Exit the process without interpreter cleanup if a signal interrupted kernel compilation.
 
-    A normal interpreter shutdown would unload LLVM while that thread uses it. `is_done` selects exit code 0.
+    A normal shutdown would unload LLVM while the compiler thread uses it. With `is_done`, the exit code is 0.
     """
     try:
         yield
@@ -156,9 +156,9 @@ def local_run(
     on_progress: Callable[[RunProgress], None] | None = None,
     waiting: WaitingProcess | None = None,
 ) -> LocalRun:
-    """Create a LocalRun: open the store, check the checkpoint, and compile kernels unless `waiting`.
+    """Create a run in this process: open the checkpoint store, check the checkpoint and compile the kernels.
 
-    Progress goes to both the reporter and `on_progress`.
+    A `waiting` process has already compiled them. Progress goes to both the reporter and `on_progress`.
     """
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url

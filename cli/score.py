@@ -119,7 +119,7 @@ def _check_options(
     if out != STANDARD_OUTPUT and Path(out).suffix not in SUFFIXES:
         raise typer.BadParameter(f"--out {out} must end with one of {', '.join(SUFFIXES)}")
     if out == STANDARD_OUTPUT and as_json:
-        raise typer.BadParameter("--json and --out - both print; write the predictions to a file")
+        raise typer.BadParameter("--json and --out - both use stdout; give --out a file")
     if target and (store is not None or checkpoint is not None):
         raise typer.BadParameter(
             "--target uses the server's current model, so it cannot be combined with --store, --epoch "

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
-    """Serve in this process until a signal arrives. For `wait`, see WaitingProcess."""
+    """Train and serve until a signal arrives. With `wait`, first wait for the store's current job to exit."""
     with (
         StopOnSignal(reloads=True) as signals,
         exit_if_compiling(plan.name, signals, is_done=True),

@@ -191,7 +191,7 @@ def _train(
 
 
 def _may_grow(source: Source) -> bool:
-    """Return whether the source is a live stream that is only read up to its current end."""
+    """Return whether the source may receive more records after this run has read to its current end."""
     from trilith.ingest.stream.events import LiveSource
 
     return isinstance(source, LiveSource) and not source.is_live

@@ -128,7 +128,7 @@ def _check_extra() -> None:
         import optuna  # noqa: F401
         import ruamel.yaml  # noqa: F401
     except ImportError as error:
-        raise RunError(f"tune needs {error.name}; install Trilith with the extra 'tune'") from error
+        raise RunError(f"tune needs {error.name}; install Trilith's 'tune' extra") from error
 
 
 def _check_target(job_file: Path, target: Path) -> None:
@@ -142,7 +142,7 @@ def _check_target(job_file: Path, target: Path) -> None:
             "next to the job file, and move it afterward"
         )
     if there == own:
-        raise RunError(f"{target} is the job file itself; name another one (--out)")
+        raise RunError(f"the output {target} is the job file itself; change --out")
 
 
 def _compare(

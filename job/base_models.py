@@ -1,4 +1,4 @@
-"""Frozen base models (see model.tiers), loaded from the snapshots of another job's checkpoint store.
+"""Load frozen base models, on top of which a job trains a correction, from another job's snapshots.
 
 A process holds one shared copy of each base model, and frees it when no model uses it.
 """
@@ -35,7 +35,7 @@ logger.setLevel(logging.INFO)
 
 
 class StoredBase:
-    """A model.tiers.FrozenBase loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
+    """A frozen base model loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
 
     def __init__(self, number: int, predictor: Predictor) -> None:
         self.number = number
@@ -66,7 +66,7 @@ class _Newest:
 
 @dataclass(frozen=True, slots=True)
 class StoredBases:
-    """A model.tiers.FrozenBases that follows a store's newest snapshot, ignoring the guard's snapshot.
+    """A provider of frozen base models that polls another job's checkpoint store for new snapshots.
 
     `plan` describes the job that trains the base model. `features` are those of the model on top, if known.
     """
@@ -102,7 +102,7 @@ class StoredBases:
         return sorted(found, key=lambda one: one.created_us, reverse=True)
 
     def check(self) -> None:
-        """Raise SpecError if no snapshot is compatible with the features. Also raises as snapshots() does."""
+        """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
         snapshots = self.snapshots()
         if all(self._invalid_record(one) for one in snapshots):
             raise SpecError(
@@ -117,7 +117,7 @@ class StoredBases:
         return 0 if newest.base is None else newest.base.number
 
     def base(self, number: int) -> StoredBase:
-        """Return the base model with this number. If it was deleted, log a warning and return a newer one."""
+        """Return the base model with this version number, or a newer one (with a warning) if it was deleted."""
         held = _HELD.get((self.url, number)) if number else self._newest.base
         if held is not None:
             return held

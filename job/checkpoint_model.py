@@ -42,14 +42,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A checkpoint's weights in a ready replica, and the plan with the features that were trained."""
+    """A model loaded from a checkpoint: a serving replica with its weights, and the matching job plan."""
 
     plan: Plan
     manifest: Manifest
     replica: Replica
 
     def predictor(self, clock: Clock, weights: WeightSource | None = None) -> Predictor:
-        """Return a predictor for this checkpoint. See Predictor for `weights`."""
+        """Return a predictor for this checkpoint. `weights` overrides the replica as the source of weights."""
         plan = self.plan
         return Predictor(
             plan.examples.features,
@@ -97,7 +97,7 @@ def load_checkpoint(
     notify: Callable[[str], None],
     buckets: BucketRange = ALL_BUCKETS,
 ) -> None:
-    """Replace a replica's weights with a checkpoint's. `plan` must be fitted to the checkpoint."""
+    """Replace a replica's weights with those of a checkpoint. Pass a plan returned by Plan.fitted()."""
     specs = _specs_for(plan, location, manifest)
     damaged: set[str] = set()
     source = manifest

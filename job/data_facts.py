@@ -72,12 +72,13 @@ class ReasonFacts:
 
 @dataclass(frozen=True, slots=True)
 class DataFacts:
-    """The profile of a stream's samples.
+    """A data profile, computed from samples of a job's stream.
 
-    looked_at, total: The number of sampled partitions, and their record count (None if unbounded).
-    records, usable, examples: Sampled records, the valid ones among them, and the examples they yield.
-    positives, mean_label: Set for binary labels and for numeric labels, respectively.
-    retimed: The number of examples whose event time is far ahead of their neighbors'.
+    looked_at: The number of sampled partitions.
+    total: The number of records in those partitions, or None if unbounded.
+    usable: The number of valid records among the sampled `records`.
+    positives: The number of positive examples, if the label is binary.
+    retimed: The number of examples whose event time is far ahead of nearby records.
     rejection: The error that would end training, if any.
     """
 
@@ -122,7 +123,7 @@ def data_facts(plan: Plan) -> DataFacts:
 
 
 def partitions_to_sample(names: Sequence[str]) -> list[str]:
-    """Return the first, middle and last of each group of partitions whose names differ only in digits."""
+    """Choose partitions to sample: the first, middle and last of each group with similar names."""
     kinds: dict[str, list[str]] = {}
     for name in names:
         kinds.setdefault(_DIGITS.sub("#", title_of(name)), []).append(name)
@@ -134,7 +135,7 @@ def partitions_to_sample(names: Sequence[str]) -> list[str]:
 
 
 def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
-    """Return evenly spaced offset ranges that include both ends. `length` is None if unbounded."""
+    """Return evenly spaced offset ranges to sample from a partition of `length` records (None if unbounded)."""
     if length is None:
         return [(0, SAMPLE_RECORDS)]
     if length <= count * SAMPLE_RECORDS:

@@ -46,7 +46,7 @@ _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 
 @dataclass(frozen=True, slots=True)
 class Defaults:
-    """The default settings of a job. `learned` describes its store's model, or is None for a new one."""
+    """The default values of settings that a job omits. `learned` is the already trained model, if any."""
 
     job: LoadedJob
     learned: TrainedModel | None = None
@@ -67,7 +67,7 @@ class Defaults:
 
     @property
     def initial_bias(self) -> float | None:
-        """The initial log-odds, or None for the observed rate. Stores without a base rate use 0."""
+        """The model's initial bias as log-odds, or None to use the positive rate observed so far."""
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return -self._shift
@@ -85,7 +85,7 @@ class Defaults:
         return LOGISTIC if label is None else LOSSES[label.loss]
 
     def model_maker(self, layout: FeatureLayout) -> Callable[[], Model]:
-        """Return a picklable factory for the model, with normalized inputs except for the exactness probe."""
+        """Return a picklable factory for the job's model. Predictive models get input normalization."""
         if not self._model.predicts:
             return partial(self._model.build, layout, self.loss.heads)
         return partial(_normalised, self._model, layout, self.initial_bias, self.loss, self._shift)
@@ -170,7 +170,7 @@ class Defaults:
         return Kalman() if self._updates_per_example else AdaGrad()
 
     def _began_before(self) -> bool:
-        """Return whether the store predates the observed rate as the default bias."""
+        """Return whether the stored model is from an older release, which had different default optimizers."""
         settings = self.job.settings
         if self.learned is None or settings.base or settings.train.initial_bias is not None:
             return False

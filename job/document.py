@@ -125,7 +125,9 @@ class Document:
                 raise JobFileError(
                     [
                         self.problem(
-                            at, f"is not a mapping, so it has no key {path[end]}; set it as a whole"
+                            at,
+                            f"this value is not a mapping, so it has no key {path[end]}; set it as "
+                            "a whole",
                         )
                     ]
                 )
@@ -143,7 +145,7 @@ class Document:
         if str(key).isdecimal() and int(key) < len(here):
             return int(key)
         known = ", ".join(str(name) for name in names if name is not None)
-        raise JobFileError([self.problem(at, f"has no item {key}; allowed: {known}")])
+        raise JobFileError([self.problem(at, f"this list has no item {key}; allowed: {known}")])
 
     def dotted(self, path: KeyPath) -> str:
         """Format a key path such as features[user].ttl, using the names of list items if they have one."""
@@ -165,7 +167,7 @@ class Document:
         return JobFileProblem(self.file, self.line(path), self.dotted(path), message)
 
     def shown(self, value: Any, key: str | int = "") -> Any:
-        """Return a value with secrets redacted for use in messages. `key` is the value's own key."""
+        """Return a job file value with secrets redacted, for error messages. `key` is the key that holds it."""
         if value is None or isinstance(value, bool):
             return value
         if isinstance(key, str) and is_secret(key):
@@ -207,16 +209,16 @@ def read_document(file: Path, environment: Mapping[str, str]) -> Document:
         with file.open("rb") as opened:
             data = opened.read(_LONGEST_FILE + 1)
         if len(data) > _LONGEST_FILE:
-            message = f"has more than {_LONGEST_FILE >> 20} MiB, the limit for a job file"
+            message = f"the file has more than {_LONGEST_FILE >> 20} MiB, the limit for a job file"
             raise JobFileError([JobFileProblem(name, None, "", message)])
         text = data.decode("utf-8")
     except OSError as error:
         raise JobFileError(
-            [JobFileProblem(name, None, "", f"cannot be read: {error.strerror}")]
+            [JobFileProblem(name, None, "", f"the job file cannot be read: {error.strerror}")]
         ) from error
     except UnicodeDecodeError as error:
         raise JobFileError(
-            [JobFileProblem(name, None, "", f"is not UTF-8 text: {error}")]
+            [JobFileProblem(name, None, "", f"the job file is not UTF-8 text: {error}")]
         ) from error
     return parse_document(text, name, file.resolve().parent, environment)
 
@@ -235,10 +237,10 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
         raise JobFileError([JobFileProblem(file, None, "", f"is not YAML: {error}")]) from error
     if node is None:
         raise JobFileError(
-            [JobFileProblem(file, None, "", "is empty; a job begins with job: NAME")]
+            [JobFileProblem(file, None, "", "the job file is empty; a job begins with job: NAME")]
         )
     if not isinstance(node, yaml.MappingNode):
-        raise JobFileError([JobFileProblem(file, 1, "", "is not a mapping of keys to values")])
+        raise JobFileError([JobFileProblem(file, 1, "", "the file is not a mapping of keys")])
     reader = _Reader(file, environment)
     root: dict[str, Any] = reader.value(node, ())
     return Document(file, folder, root, reader.lines, reader.written)
@@ -299,7 +301,7 @@ class _Reader:
         if isinstance(node, yaml.ScalarNode):
             return self._scalar(node, path)
         if any(node is outer for outer in self._open):
-            self._reject(node, path, "refers to itself")
+            self._reject(node, path, "this YAML alias refers to itself")
         self._open.append(node)
         try:
             if isinstance(node, yaml.SequenceNode):
@@ -308,18 +310,18 @@ class _Reader:
                 return self._mapping(node, path)
         finally:
             self._open.pop()
-        return self._reject(node, path, f"has the YAML type {node.tag}, which job files do not use")
+        return self._reject(node, path, f"job files do not support the YAML type {node.tag}")
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for key_node, value_node in node.value:
             key = key_node.value
             if not isinstance(key_node, yaml.ScalarNode) or not isinstance(key, str):
-                self._reject(key_node, path, "has a key that is not a plain name")
+                self._reject(key_node, path, "this mapping has a key that is not a plain name")
             self._check_text(key, key_node, path)
             here = (*path, key)
             if key in found:
-                self._reject(key_node, here, "is given twice; keep one of them")
+                self._reject(key_node, here, "this key is given twice; keep one of them")
             self.lines[here] = key_node.start_mark.line + 1
             found[key] = self.value(value_node, here)
         return found
@@ -353,7 +355,9 @@ class _Reader:
         try:
             text.encode()
         except UnicodeEncodeError:
-            self._reject(node, path, "contains an unpaired surrogate or bytes that are not UTF-8")
+            self._reject(
+                node, path, "this string contains an unpaired surrogate or bytes that are not UTF-8"
+            )
 
     def _expand(self, node: yaml.Node, path: KeyPath, size: int) -> None:
         self._expansion += size

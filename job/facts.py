@@ -30,7 +30,7 @@ _WORD_BYTES = 4
 
 @dataclass(frozen=True, slots=True)
 class FeatureFacts:
-    """The summary of a feature. `slot` and `table` are None for a dense input."""
+    """The summary of one feature that `trilith job validate` prints. Dense inputs have no slot or table."""
 
     name: str
     kind: str
@@ -43,7 +43,7 @@ class FeatureFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """The summary of one shard's table. `bytes_per_million` includes the index."""
+    """The summary of one embedding table on one shard. `bytes_per_million` is the memory per million rows."""
 
     name: str
     features: tuple[str, ...]
@@ -58,7 +58,7 @@ class TableFacts:
 
 @dataclass(frozen=True, slots=True)
 class DenseFacts:
-    """The summary of a dense variable. `shard` is its owner, or 0 if it is split into several `slices`."""
+    """The summary of one dense weight tensor. `shard` holds it, unless it is split into several `slices`."""
 
     name: str
     shape: tuple[int, ...]
@@ -116,7 +116,7 @@ def model_facts(plan: Plan, model: ModelOptions) -> str:
 
 
 def statistics_facts(plan: Plan) -> str:
-    """Describe the statistics windows, or suggest statistics if the job has slates but none."""
+    """Describe the time windows of the job's count features, or suggest enabling them if the job has slates."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
         windows = ", ".join(map(format_duration, statistics.windows_s))

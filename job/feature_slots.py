@@ -1,4 +1,4 @@
-"""Assign an order and slots to a job's features, matching them by name with those in the store.
+"""Assign each feature its position in the model and its slot (ID namespace), consistently with checkpoints.
 
 The order in the job file applies only if the store is new or does not record feature names.
 """
@@ -20,10 +20,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FeatureSlots:
-    """The assignment of slots to features.
+    """The order of a model's features, and the slot (ID namespace) of each feature.
 
-    `order` lists job file indices in model order. `slots` is in job file order, with a dummy 0 for dense
-    inputs.
+    `order` lists job file indices in model order. `slots` is in job file order, and is 0 for dense inputs.
     """
 
     order: tuple[int, ...]
@@ -31,7 +30,7 @@ class FeatureSlots:
 
 
 def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -> FeatureSlots:
-    """Assign slots, given the features that the store records by name (or None).
+    """Assign each feature a slot (ID namespace). `stored` lists the checkpoint's features, if there is one.
 
     Stored features keep their order and slots, even if they were removed and added again. New features
     follow, each in the lowest positive slot that was never used, unless the job file sets one.

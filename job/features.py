@@ -66,7 +66,7 @@ class FeatureSection(PydanticSection):
         kind: str
 
     def feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Feature:
-        """Build the feature. `is_unscaled` means the store was trained on raw values. Raises FeatureError."""
+        """Build the feature from this section. Set `is_unscaled` if the model was trained on raw values."""
         made = KINDS[self.kind]
         given = {
             one: getattr(self, one) for one in _settings(made) if one in type(self).model_fields

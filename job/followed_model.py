@@ -37,11 +37,11 @@ _NO_TOKEN = "no-token-is-needed"  # noqa: S105
 def followed_model(
     source: ModelSource, resolve: Callable[..., Plan], host: LoadedJob | None = None
 ) -> FollowedModel:
-    """Describe a challenger as of its newest checkpoint. `host` is the job that will serve it.
+    """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
 
-    The job file comes from an operator, who must not gain access to the host's secrets or run arbitrary code.
-    So environment variables count as unset, computed columns are rejected before any import, and modules and
-    encoders must be listed by the host and load from its folder.
+    The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code. Its
+    environment variables count as unset, and its computed columns are rejected. Its modules and encoders must
+    be listed by the host, and load from the host's folder.
 
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
@@ -56,8 +56,8 @@ def followed_model(
     for name in job.settings.model.loads:
         if other := other_source(name, job.document.folder):
             raise SpecError(
-                f"{name} of {job.name} differs from {other}, which the servers have; give the changed "
-                "module another name"
+                f"module {name} of {job.name} differs from {other}, which the servers have already "
+                "loaded; give the changed module another name"
             )
     if plan.store is None:
         raise NoStoreError(f"serving model {job.name}")
@@ -116,7 +116,8 @@ def _base_of(job: LoadedJob) -> ModelSource | None:
             _check_computed(base)
             if names := _loads(base):
                 raise SpecError(
-                    f"the base of {job.name} runs {names[0]}, and code is not added to running servers; serve {job.name} by itself"
+                    f"the base of {job.name} runs {names[0]}, and code is not added to running servers; "
+                    f"serve {job.name} as a separate job"
                 )
     except JobFileError:
         raise SpecError(

@@ -115,7 +115,7 @@ def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob
 
 
 def _with_ranges_expanded(document: Document) -> Document:
-    """Expand each feature whose name has a range into one entry per number, in all of its strings.
+    """Expand feature names with a range, such as C{1..26}, into one feature per number.
 
     Raises JobFileError for a descending or overlong range, two different ranges in one entry, or too many
     features.

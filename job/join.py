@@ -47,7 +47,7 @@ class JoinedLabelSection(PydanticSection):
 
 
 class JoinKafkaSection(PydanticSection):
-    """The Kafka cluster whose topics are joined (needs trilith[kafka])."""
+    """The Kafka cluster whose topics are joined (needs the 'kafka' extra)."""
 
     servers: Text = servers_key()
     payload: KafkaPayload = key(
@@ -57,9 +57,9 @@ class JoinKafkaSection(PydanticSection):
         default="json",
     )
     partitioner: Literal["murmur2", "crc32"] = key(
-        "The hash by which producers map `request_id`, as the message key, to a partition. murmur2 is the "
-        "default of Kafka's Java client, crc32 that of librdkafka. With it, each of several joiners reads only "
-        "its own partitions. It cannot change once several joiners have started.",
+        "Hash function with which producers map the message key, `request_id`, to a partition. murmur2 "
+        "is the default of Kafka's Java client, and crc32 is the default of librdkafka. Parallel "
+        "joiners use it to read only their own partitions, so it cannot change after they have started.",
         "crc32",
         default="murmur2",
     )
@@ -133,8 +133,8 @@ class JoinSection(PydanticSection):
     )
     remember: Annotated[Duration, at_most("3650d")] = key(
         "How long an impression is remembered after its example is written, so that duplicates are "
-        "ignored. Even later duplicates are skipped and counted. Actions wait equally long for their "
-        "impression.",
+        "ignored. Duplicates that arrive later still are skipped and counted. An action waits for its "
+        "impression for the same time.",
         "1d",
         default=3_600.0,
     )

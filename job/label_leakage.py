@@ -58,7 +58,7 @@ class LeakageDetector:
         return [*self._ids, *self._ranges]
 
     def _add_ids(self, name: str, fids: U64, labels: F32) -> bool:
-        """Record IDs, and return whether each still has a single label."""
+        """Record a feature's IDs and labels, and return whether every ID has always had the same label."""
         known = self._ids[name]
         pairs = np.unique(np.stack([fids, labels.astype(np.uint64)]), axis=1)
         for fid, label in pairs.T.tolist() if pairs.shape[1] <= 2 * _MOST_IDS else ():
@@ -67,7 +67,7 @@ class LeakageDetector:
         return pairs.shape[1] <= 2 * _MOST_IDS and len(known) <= _MOST_IDS
 
     def _add_numbers(self, name: str, numbers: F32, labels: F32) -> bool:
-        """Return whether a threshold still separates the labels. Missing values count as the lowest."""
+        """Record a numeric feature's values, and return whether one threshold still separates the two labels."""
         known = self._ranges[name]
         values = np.nan_to_num(numbers, nan=-np.inf)
         for label in self._counts:

@@ -86,7 +86,7 @@ class KafkaSaslSection(PydanticSection):
 
 
 class RegistrySection(PydanticSection):
-    """A schema registry with Confluent's API (needs trilith[registry])."""
+    """A schema registry with Confluent's API (needs the 'registry' extra)."""
 
     url: Text = key(
         "URL of the schema registry. Separate several servers of one registry with commas.",
@@ -159,7 +159,7 @@ def sasl_key() -> Any:
 
 
 class KafkaSourceSection(EventSource):
-    """A Kafka topic (needs trilith[kafka]). Each message's headers, key and timestamp are available as the
+    """A Kafka topic (needs the 'kafka' extra). Each message's headers, key and timestamp are available as the
     columns kafka.headers.NAME, kafka.key and kafka.timestamp_ms.
     """
 

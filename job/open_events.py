@@ -31,7 +31,7 @@ def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSecti
     if section is None:
         return None
     if not is_host_port(section.listen):
-        errors.reject(("events", "listen"), f"found {section.listen}; ports end at 65535")
+        errors.reject(("events", "listen"), f"invalid port in {section.listen}; use 0 to 65535")
     if not section.tokens and not is_loopback(host_of(section.listen)):
         errors.reject(
             ("events", "listen"),
@@ -39,7 +39,7 @@ def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSecti
             "add events.tokens, or listen on 127.0.0.1",
         )
     if section.sync_every_s == 0:
-        errors.reject(("events", "sync_every"), "found 0; leave it out to sync every append")
+        errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
     folder = job.document.path(str(section.folder))
     rules = stream_rules(job, errors)
     return replace(section, folder=folder, rules=rules, **access(job, errors, "events", section))

@@ -129,7 +129,7 @@ class FileOfJob:
         return self.reader(()).columns(self.file)
 
     def has(self, column: str) -> bool:
-        """Return whether any record may have a column. In JSON lines, that need not be one of the first. Raises SourceError."""
+        """Return whether the file has a column, which in JSON Lines may appear only in later records."""
         return not missing_columns([self.file], self.reader([column]), [column])[0]
 
     def check(self, wanted: Sequence[str]) -> None:

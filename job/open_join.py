@@ -67,10 +67,11 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
 
 
 def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
-    """Return the columns of count-only records (see JoinSpec), or None to count the examples instead.
+    """Return the columns that the joiner copies into count-only records, or None if it writes no such
+    records.
 
-    Count-only records need impressions that are logged with the feature values the model saw. Means are
-    computed from examples only, so they rule such records out.
+    Count-only records update count and history features before the labeled example is ready. They require
+    serve.impressions, and cannot be used with statistics.mean.
     """
     settings = job.settings
     if settings.join is None or settings.serve.impressions is None:
@@ -99,7 +100,7 @@ def streams_folder(job: LoadedJob) -> Path:
 
 
 def awaits_first_events(job: LoadedJob) -> bool:
-    """Return whether the job trains on a stream that it writes itself and that does not exist yet."""
+    """Return whether the job's input stream is missing only because the job has not received any events yet."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
         return False
@@ -109,9 +110,10 @@ def awaits_first_events(job: LoadedJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """One of several joiners.
+    """The settings of one joiner among `parts` parallel joiners.
 
-    `partitions` is the number of output partitions of all joiners together. `saved` is its earlier state.
+    `partitions` counts the output partitions of all joiners. `saved` is this joiner's state from its last
+    run.
     """
 
     number: int
@@ -121,9 +123,9 @@ class _Part:
     saved: JoinState | None
 
     def written(self, available: int | None = None) -> range:
-        """Return the numbers of its partitions of examples: at least one, and all that it wrote before.
+        """Return the output partitions that this joiner writes, including all that it wrote in earlier runs.
 
-        available: how many partitions the topic has; None: there is no limit.
+        available: The number of partitions in the Kafka topic, or None for no limit.
         """
         wanted = self.partitions if available is None else min(self.partitions, available)
         before = 1 if self.saved is None else self.saved.partitions
@@ -133,7 +135,7 @@ class _Part:
 
 
 class _Streams(NamedTuple):
-    """The opened streams of a joiner. partitioner: see JoinPlan."""
+    """The open input and output streams of a joiner, and the name of the Kafka partitioner, if one is used."""
 
     impressions: Source
     actions: Source
@@ -162,10 +164,10 @@ def open_join(
     settings = job.settings
     errors, section = ErrorLocations(job.document), settings.join
     if not 0 <= part < parts:
-        raise JoinSpecError(f"part {part + 1} of {parts} does not exist; count from 1")
+        raise JoinSpecError(f"joiner part {part + 1} of {parts} does not exist; count from 1")
     spec = join_spec(job, errors)
     if section is None or spec is None:
-        errors.reject(("join",), "is missing; add a section such as join: {labels: {click: …}}")
+        errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
     folder, consumer = streams_folder(job), consumer_of(part, parts)
     state = folder / JOINER_STATE / section.examples
     others = [one.name for one in state.glob("*")]

@@ -111,32 +111,33 @@ def check_registry(
         if has_schemas:
             errors.reject(
                 (*place, "payload"),
-                f"found {section.payload}, whose schemas are in a registry; add registry: {{url: …}}",
+                f"{section.payload} messages need a schema registry; add registry: {{url: …}}",
             )
         return
     if not has_schemas:
         errors.reject(
             at,
-            f"is for payload: avro and payload: protobuf, not {section.payload}; set one of these, or leave it out",
+            f"a schema registry is for payload: avro and payload: protobuf, not {section.payload}; "
+            "change the payload, or remove the registry",
         )
     urls = [one.strip() for one in own.url.split(",")]
     if not all(map(_URL.fullmatch, urls)):
         errors.reject(
             (*at, "url"),
-            "should be like https://HOST:PORT, with an optional path; give credentials as username and "
-            "password, or token",
+            "the registry URL should be like https://HOST:PORT, with an optional path; give "
+            "credentials as username and password, or token",
         )
     if own.tls is not None and not all(one.startswith("https:") for one in urls):
-        errors.reject((*at, "tls"), "is for a url with https; change the url, or leave tls out")
+        errors.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
     if (own.username is None) != (own.password is None):
-        errors.reject(at, "has only one of username and password; give both, or neither")
+        errors.reject(at, "the registry has only one of username and password; give both")
     if own.username is not None and own.token is not None:
-        errors.reject(at, "has both a username and a token; leave one of them out")
+        errors.reject(at, "the registry has both a username and a token; leave one of them out")
     # Secret files usually end with a newline.
     if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
         errors.reject(
             (*at, "token"),
-            "contains spaces or non-ASCII characters; give only the token, without `Bearer`",
+            "the token contains spaces or non-ASCII characters; give only the token, without `Bearer`",
         )
 
 

@@ -56,10 +56,11 @@ def reader_of(
     known: Sequence[str] = (),
     are_final: bool = False,
 ) -> Reader:
-    """Return a reader for the files of a source section. For `are_final`, see LastLines.
+    """Return a reader for the files of a source section.
 
     numbers: The columns to parse as numbers.
     known: Extra column names that help to recognize the header.
+    are_final: Whether to read a last line that has no newline.
     """
     last_lines = LastLines(are_final=are_final)
     match section:

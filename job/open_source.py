@@ -61,7 +61,7 @@ class NoSource:
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Raise SourceError, because there is nothing to read."""
-        raise SourceError(partition, begin, "this plan was made without its data")
+        raise SourceError(partition, begin, "cannot read records: the job's source was not opened")
 
 
 def open_source(
@@ -142,7 +142,7 @@ def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
 
 
 def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
-    """Open the table that a source names; return None if it names plain files."""
+    """Open the source as a Delta or Iceberg table, or return None if it consists of plain files."""
     if section.catalog is not None:
         return open_catalog_table(section.path, section.catalog)
     return open_table(path) or (None if section.follow else table_around(path, wanted))
@@ -156,11 +156,12 @@ def _open_table(
     errors: ErrorLocations,
     also: Sequence[str],
 ) -> Source:
-    """Open the live files of a Delta or Iceberg table, according to its log."""
+    """Open a Delta or Iceberg table as a source that reads the table's current data files."""
     if section.follow:
         errors.reject(
             ("source", "follow"),
-            "a table is read as it is when the run starts; leave follow out, and train again when it has grown",
+            "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "
+            "train again when it has grown",
         )
     known = column_names(table.schema)
     for name in table.lacking(wanted):
@@ -178,7 +179,7 @@ def _open_table(
 
 
 def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
-    """Return the names that the first or last file has, since a log may gain columns over time."""
+    """Return the columns among `names` that exist in the first or the last file."""
     known: set[str] = set()
     for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
         with suppress(SourceError):
@@ -196,26 +197,26 @@ def _needed(job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations) -> Se
 
 
 def _check_own_files(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
-    """Reject a quarantine file or store that the source would read as events."""
+    """Raise JobFileError if the source's path also matches the job's quarantine file or checkpoint store."""
     settings, folder = job.settings, job.document.folder
     quarantine, store = settings.train.quarantine, settings.store
     if quarantine is not None and would_find(source, folder / quarantine):
         errors.reject(
             ("train", "quarantine"),
-            "is among the files that source reads, so the next run would train on it; name a file "
-            "elsewhere",
+            "the quarantine file is among the files that source reads, so the next run would train on "
+            "it; name a file elsewhere",
         )
     url = "" if store is None else url_or_path(store.url, folder)
     if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
         errors.reject(
             ("store", "url"),
-            "is among the files that source reads, so checkpoints would be read as events; name a "
-            "folder elsewhere",
+            "the store is among the files that source reads, so checkpoints would be read as events; "
+            "name a folder elsewhere",
         )
 
 
 def _check_follow(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Reject `order_by` and `passes > 1` if the source is followed."""
+    """Reject `order_by` and `passes > 1` for a source that keeps waiting for new records."""
     if getattr(job.settings.source, "order_by", None) is not None:
         errors.reject(
             ("source", "order_by"),
@@ -241,7 +242,7 @@ def _open_log(
 ) -> LogSource | ServedLogSource:
     path = source_path(job) or ""
     if "://" in path:
-        errors.reject(("source", "path"), "must be a local folder, not a URL")
+        errors.reject(("source", "path"), "an event log must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
         _check_follow(job, errors)
@@ -272,10 +273,10 @@ def _open_log(
 def _check_columns(
     job: LoadedJob, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
 ) -> None:
-    """Reject columns that no record of a non-empty stream has.
+    """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
 
-    Logged impressions contain only the columns that clients sent, so feature columns are exempt there: a
-    feature that was not sent recently must not prevent a restart. Servers already reject unknown features.
+    If the stream comes from logged impressions, feature columns are not checked, because clients may omit
+    features.
     """
     sent: set[str] = set()
     if job.settings.join is not None and job.settings.serve.impressions is not None:

@@ -1,4 +1,4 @@
-"""Open a job's history followed by its live source, so that each event is read exactly once."""
+"""Open a job's historical data followed by its live source, so that each event is read exactly once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HISTORY = ("stages", "history")
 
 
 class _HistoryErrors(ErrorLocations):
-    """Reports errors about `source` at stages.history, for a job that reads its history as the source."""
+    """An error locator that reports problems with the historical source under the key stages.history."""
 
     @contextmanager
     def located_at(self, *path: str | int) -> Iterator[None]:
@@ -50,7 +50,7 @@ def open_staged(
     follow: bool,
     events_at: str | None = None,
 ) -> Source:
-    """Open a job's source, preceded by its history if it has one. See open_with_negatives()."""
+    """Open a job's source. If the job has historical data (stages.history), that data is read first."""
     section = job.settings.stages
     source = open_with_negatives(
         job, columns, errors, also=also, follow=follow, events_at=events_at
@@ -84,7 +84,7 @@ def open_staged(
 def check_stages(
     job: LoadedJob, errors: ErrorLocations, *, on_cluster: bool = False
 ) -> EventTimeSpec:
-    """Return the event time of both stages. Raises JobFileError if events could be lost or repeated."""
+    """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
     settings, section = job.settings, job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = event_time_of(job, errors)
@@ -97,15 +97,15 @@ def check_stages(
     if event_time_of(past, errors) != event_time:
         errors.reject(
             _HISTORY,
-            "has its event time in another column than source; add event_time: {column: ...}, which "
-            "applies to both",
+            "the history has its event time in another column than source; add event_time: {column: "
+            "...}, which applies to both",
         )
     feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
     if settings.train.passes > 1:
         errors.reject(
             ("train", "passes"),
-            "applies to the whole stream, but a live stream has no end; set stages.passes to repeat "
-            "the history",
+            "train.passes applies to the whole stream, but a live stream has no end; set stages.passes "
+            "to repeat the history",
         )
     if getattr(section.history, "follow", None):
         errors.reject((*_HISTORY, "follow"), "the history must be finite; leave follow out")
@@ -119,8 +119,8 @@ def check_stages(
     if _is_same_stream(section, job):
         errors.reject(
             _HISTORY,
-            "is the stream that source reads, so late events would be in neither stage; leave stages "
-            "out, since source already starts at the oldest retained record",
+            "the history is the stream that source reads, so late events would be in neither stage; "
+            "leave stages out, since source already starts at the oldest retained record",
         )
     if section.until is None and isinstance(
         section.history, KafkaSourceSection | EmbeddedLogSource
@@ -137,7 +137,7 @@ def check_stages(
         )
     since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:
-        errors.reject(("stages", "since"), "is not before until; history would be empty")
+        errors.reject(("stages", "since"), "stages.since is not before until, so history is empty")
     return event_time
 
 

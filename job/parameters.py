@@ -36,7 +36,7 @@ _OPTIMIZER_SETTINGS: dict[str, tuple[str, float | bool]] = {
     "interaction": ("Prior variance of the logit's pairwise interaction terms.", 1.0),
     "forgetting": ("Variance added at each occurrence, so that weights keep adapting.", 0.1),
     "redundancy": ("How much faster variances shrink with each additional feature.", 0.0),
-    "gain_rate": ("Adaptation rate of per-feature gains in per-example updates.", 1e-3),
+    "gain_rate": ("How fast the step size of each feature adapts (per-example updates).", 1e-3),
     "learning_rate": ("Step size of the optimizer.", 0.1),
     "initial_accumulator": (
         "Initial sum of squared gradients. Higher values give smaller first steps.",
@@ -204,7 +204,7 @@ class BaseSection(PydanticSection):
         "weekly.yaml",
     )
     store: Text | None = key(
-        "The base model's store, if not its default.",
+        "Checkpoint store of the base model. If null, the store in its job file is used.",
         "s3://bucket/weekly",
         default=None,
         repr=False,

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """A store's trained model, and the parts of it to reset (ps.store.resume.ResumeSpec.reset)."""
+    """The description of a model in a checkpoint store, and the names of the weights to reset on resume."""
 
     description: ModelDescription
     reset: tuple[str, ...] = ()
@@ -57,14 +57,13 @@ class Plan:
     """Everything needed to run a job. A field is None if the job does not use or support it.
 
     make_model: Creates a model. Each thread needs its own.
-    open_topic: Opens a writer of impressions to a Kafka topic, which raises SinkError. If None, the events
-        service keeps the impressions.
+    open_topic: Opens a Kafka producer for impressions. If None, impressions go to the events service.
     streams: The folder of the event logs that `events` and `open_join` use.
     actions: The stream that receives feedback.
     make_shards: Returns the shard specs for another shard count.
-    fit_model: Adapts the model's part of the plan to a stored model.
-    open_source: Reopens the source for examples that need other columns.
-    follow_model: Loads another job's model from its store, for this job's servers.
+    fit_model: Adapts the feature order and slots to a stored model.
+    open_source: Reopens the source with different columns.
+    follow_model: Loads another job's model as a challenger.
     data_notes: Returns warnings about a source's first records.
     """
 
@@ -99,7 +98,7 @@ class Plan:
         return bool(self.cluster.replicas) and self.streams is not None
 
     def fitted(self, learned: TrainedModel) -> Plan:
-        """Return the plan with the feature order and slots of a stored model. Idempotent. Raises JobFileError."""
+        """Return a copy of the plan that uses the feature order and slots of a stored model."""
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source

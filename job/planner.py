@@ -107,8 +107,8 @@ def resolve(
     if train.max_drift_s is not None and examples.features.is_live:
         errors.reject(
             ("train", "max_drift"),
-            "cannot be used with statistics or histories, because workers that drift apart would read "
-            "values from an example's future; leave it out",
+            "max_drift cannot be used with statistics or histories, because workers that drift apart "
+            "would read values from an example's future; leave it out",
         )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
@@ -172,7 +172,7 @@ def _model_plan(
     look: FirstRecords,
     learned: TrainedModel | None,
 ) -> ModelPlan:
-    """Plan the model, with features ordered as in the store, or else in the base model or job file."""
+    """Build the model's part of the plan. An existing checkpoint or base model determines the feature order."""
     stored = None if learned is None else learned.description.features
     if learned is None and bases is not None:
         stored = bases.snapshots()[0].manifest.description.features

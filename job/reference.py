@@ -123,7 +123,7 @@ class _Walk:
         )
 
     def _place_of(self, place: str, schema: Mapping[str, Any]) -> str | None:
-        """Return the path that documents a value's keys: its own, or that of an identical earlier section."""
+        """Return the key path under which a nested section is documented. Identical sections share one path."""
         sections = self._sections(schema)
         if not sections:
             return None
@@ -134,7 +134,7 @@ class _Walk:
         return self._places.setdefault(json.dumps(sections, sort_keys=True), place + end)
 
     def _default(self, value: Any, options: Sequence[Mapping[str, Any]]) -> str:
-        """Format a default as users write it (1h, not 3600.0). A section shows only non-default keys."""
+        """Format a default value in job file syntax, such as 1h instead of 3600.0."""
         types = {word for option in options for word in self._words(option)}
         if isinstance(value, dict):
             known: Mapping[str, Any] = next(
@@ -177,7 +177,7 @@ class _Walk:
         return found
 
     def _options(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """Return a value's alternative schemas with references resolved. A duration counts as one."""
+        """Return the alternatives (anyOf or oneOf) of a JSON schema, with references resolved."""
         reference = schema.get("$ref")
         if reference is not None:
             return self._options(self._definitions[reference.rpartition("/")[2]])

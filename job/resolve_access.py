@@ -41,13 +41,13 @@ def _token(
     job: LoadedJob, errors: ErrorLocations, place: KeyPath, section: TokenSection
 ) -> TokenSource:
     if (section.file is None) == (section.env is None):
-        errors.reject(place, "needs exactly one source for the token; give either file or env")
+        errors.reject(place, "a token needs exactly one source; give either file or env")
     text = None if section.env is None else job.environment.get(section.env)
     if section.env is not None and not text:
         errors.reject(
             # Do not quote the name, which may be the token itself.
             (*place, "env"),
-            "names an environment variable that is not set; set it, or correct the name",
+            "this key names an environment variable that is not set; set it, or correct the name",
         )
     with errors.located_at(*place):
         file = None if section.file is None else job.document.path(section.file)

@@ -62,7 +62,7 @@ def bases_of(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
     if other.settings.base is not None:
-        errors.reject(("base", "job"), f"job {other.name} has a base itself; bases cannot nest")
+        errors.reject(("base", "job"), f"base job {other.name} must not have a base itself")
     # None of the base job's services start here.
     tokens = dict.fromkeys(token_variables(other.settings), _NO_TOKEN)
     plan = resolve(
@@ -93,7 +93,7 @@ def _check_job(job: LoadedJob, errors: ErrorLocations) -> None:
     if settings.labels is not None:
         errors.reject(("labels",), "base supports only one label; leave out labels or base")
     if settings.train.initial_bias is not None:
-        errors.reject(("train", "initial_bias"), "cannot be combined with base; leave it out")
+        errors.reject(("train", "initial_bias"), "a job with a base model cannot set initial_bias")
     for name in ("processes", "parts"):
         if getattr(settings.serve, name) > 1:
             errors.reject(

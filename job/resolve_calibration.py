@@ -32,18 +32,19 @@ def with_calibration(
         return make_model
     if job.settings.base is not None:
         errors.reject(
-            ("calibration",), "cannot be combined with a base model; leave one of them out"
+            ("calibration",),
+            "calibration cannot be combined with a base model; leave one of them out",
         )
     loss = Defaults(job).loss
     if loss.heads or loss.name != "logistic":
         errors.reject(
             ("calibration",),
-            "needs a single label that is 0 or 1, with logistic loss; leave it out",
+            "calibration needs a single label that is 0 or 1, with logistic loss; leave it out",
         )
     if (section.by is None) != (not section.values):
         errors.reject(
             ("calibration",),
-            "needs both by and values to calibrate per segment; set both, or neither",
+            "calibration needs both `by` and `values` to calibrate per segment; set both, or neither",
         )
     if section.by is None:
         return partial(scaled, make_model, PlattScaling(memory=section.memory))
@@ -64,7 +65,7 @@ def with_calibration(
             ).fids.tolist()
         )
     if len(fids) < len(section.values):
-        errors.reject(("calibration", "values"), "has a value twice; leave one of them out")
+        errors.reject(("calibration", "values"), "this list has a value twice; remove one")
     return partial(
         scaled, make_model, PlattScaling(section.by, tuple(sorted(fids)), section.memory)
     )

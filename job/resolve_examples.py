@@ -58,10 +58,10 @@ def feature_spec(
     learned: TrainedModel | None = None,
     stored: Features | None = None,
 ) -> FeatureSpec:
-    """Build the features with the given order and slots. Raises JobFileError.
+    """Build the job's features with the given order and slots. Raises JobFileError.
 
-    learned: The store's model. Numeric features that it trained unscaled stay unscaled.
-    stored: The features of the store or base model. Their text features keep their encoder versions.
+    learned: The stored model, if any. Numeric features that were trained without scaling stay unscaled.
+    stored: The features of the stored or base model, which fix the versions of text encoders.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
@@ -130,7 +130,7 @@ def _recommended(
     if settings.serve.recommend is None:
         return None
     if settings.serve.parts > 1:
-        errors.reject(path, "needs all embeddings in each server; leave serve.parts out")
+        errors.reject(path, "retrieval needs all embeddings in each server; remove serve.parts")
     held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
     allowed = [
         one.name
@@ -160,9 +160,9 @@ def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, .
 
 
 def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
-    """Return the numeric features that the store trained without scaling.
+    """Return the numeric features that the stored model was trained on without scaling.
 
-    Stores that do not record feature names predate scaling, so all of their features are unscaled.
+    Old checkpoints that do not record feature names never scaled any feature.
     """
     stored = learned.description.features
     if stored is None:
@@ -225,7 +225,9 @@ def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
     for name in ("label", "negatives"):
         if getattr(settings, name) is not None:
             errors.reject(
-                (name,), "is for jobs with one label, but labels are given; keep one of them"
+                (name,),
+                "this section is for jobs with one label, but the job also sets `labels`; keep one "
+                "of them",
             )
     for name, table in settings.tables.items():
         if isinstance(table.optimizer, Kalman):
@@ -260,7 +262,7 @@ def explode_of(
     if section.separator is None and source in _WITHOUT_LISTS:
         errors.reject(
             ("explode",),
-            f'has no separator, and {source} files have no lists; set one, such as separator: "|"',
+            f'explode has no separator, and {source} files have no lists; set one, such as separator: "|"',
         )
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
@@ -278,14 +280,14 @@ def explode_of(
 
 
 def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
-    """Return the event time of the job or its source format, or else record order. Raises JobFileError."""
+    """Return how event time is determined: from a timestamp column, or else from the record order."""
     section = job.settings.event_time
     if section is None:
         known = _EVENT_TIMES.get(job.settings.source.format)
         return OffsetClock() if known is None else EventTimeSpec(*known)
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
-        errors.reject((*path, "format"), "cannot be combined with unit; keep one of them")
+        errors.reject((*path, "format"), "format cannot be combined with unit; keep one of them")
     if (section.column is None) == (section.records_per_s is None):
         errors.reject(
             path,
@@ -324,7 +326,7 @@ def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None
     if settings.stages is not None and getattr(settings.stages.history, "unique", None):
         errors.reject(
             ("stages", "history", "unique"),
-            "applies to the whole stream: set it in source, and leave it out here",
+            "deduplication applies to the whole stream: set it in source, and leave it out here",
         )
     if section is None:
         return None
@@ -337,11 +339,11 @@ def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None
         if not is_timed:
             errors.reject(
                 (*_KEY, "within"),
-                "is a duration in event time, but events have no time; add event_time: {column: ...}, or leave within "
-                "out to remember every event",
+                "the deduplication window is a duration in event time, but events have no time; add "
+                "event_time: {column: ...}, or leave within out to remember every event",
             )
         if section.within < 1:
-            errors.reject((*_KEY, "within"), "is below a second; set it to 1s or more")
+            errors.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
     draw = None if settings.negatives is None else settings.negatives.draw
     return UniqueEvents(
         section.column,

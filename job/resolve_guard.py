@@ -1,4 +1,4 @@
-"""Validate a job's guard section."""
+"""Validate the job file's `guard` section, which configures the detection of bad data."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _LEAST_WINDOW_S = 1.0
 
 
 def guard_of(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
-    """Return the guard's settings, or None if it is off or events have no time. Raises JobFileError."""
+    """Return the data guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
     if section is None:
         return None
@@ -25,11 +25,12 @@ def guard_of(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> GuardSec
         if {*(job.document.at(("guard",)) or ())} - {"columns"}:
             errors.reject(
                 ("guard",),
-                "compares windows of event time, and these events have no time: set event_time, or guard: off",
+                "the guard compares windows of event time, and these events have no time: set "
+                "event_time, or guard: off",
             )
         return None
     if section.window_s < _LEAST_WINDOW_S:
-        errors.reject(("guard", "window"), "found less than 1s; set it to 1s or more, 5m is usual")
+        errors.reject(("guard", "window"), "the guard's window must be 1s or more, such as 5m")
     if section.on_alarm == "roll_back" and job.settings.store is None:
         errors.reject(
             ("guard", "on_alarm"),
@@ -39,12 +40,12 @@ def guard_of(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> GuardSec
         url = urlsplit(section.webhook)
         if url.scheme not in ("http", "https") or not url.hostname:
             # Do not quote the URL, which may be a secret.
-            errors.reject(("guard", "webhook"), "must be a URL starting with https:// or http://")
+            errors.reject(("guard", "webhook"), "the webhook must be an https:// or http:// URL")
     return section
 
 
 def column_checks(job: LoadedJob, errors: ErrorLocations) -> Mapping[str, ColumnCheckSection]:
-    """Return the guard's value checks by column. Raises JobFileError."""
+    """Return the data guard's range and presence checks, keyed by column. Raises JobFileError."""
     section = job.settings.guard
     checks = {} if section is None else section.columns
     for name, check in checks.items():
@@ -54,5 +55,5 @@ def column_checks(job: LoadedJob, errors: ErrorLocations) -> Mapping[str, Column
                 f"found {check.min:g}, above max ({check.max:g}); lower min or raise max",
             )
         if check.min is None and check.max is None and not check.required:
-            errors.reject(("guard", "columns", name), "checks nothing; set min, max or required")
+            errors.reject(("guard", "columns", name), "the rule is empty; set min, max or required")
     return checks

@@ -33,11 +33,11 @@ def check_negatives(job: LoadedJob, errors: ErrorLocations) -> None:
     if job.settings.labels is not None:
         errors.reject(
             ("negatives",),
-            "cannot be combined with labels, because a negative for one label may be a positive for "
-            "another; leave negatives out, or use a single label",
+            "negatives cannot be combined with labels, because a negative for one label may be a "
+            "positive for another; leave negatives out, or use a single label",
         )
     if section.keep < 1 and not job.settings.model.predicts:
-        errors.reject(("negatives", "keep"), "is for models that predict; leave it out")
+        errors.reject(("negatives", "keep"), "negative sampling is for models that predict")
     if section.keep < 1 and label is not None and label.loss != "logistic":
         errors.reject(
             ("negatives", "keep"),
@@ -49,7 +49,8 @@ def check_negatives(job: LoadedJob, errors: ErrorLocations) -> None:
     if job.settings.explode is not None:
         errors.reject(
             ("negatives", "draw"),
-            "cannot be combined with explode, which already yields negatives; keep one of them",
+            "negatives.draw cannot be combined with explode, which already yields negatives; keep one "
+            "of them",
         )
     if label is not None and label.column != LABEL:
         errors.reject(

@@ -78,14 +78,14 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     if train.max_wait_s < 1:
         errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.max_jump_s == 0:
-        errors.reject(("train", "max_jump"), "found 0; set it above 0, or to null for any jump")
+        errors.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
     stages, source = job.settings.stages, job.settings.source
     if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
         errors.reject(
             ("train", "replay"),
-            "cannot be used with a Kafka source, because replay needs a second reader; write the "
-            "examples to a log (join, or `trilith events append`) and train on that, or leave replay "
-            "out",
+            "replay cannot be used with a Kafka source, because replay needs a second reader; write "
+            "the examples to a log (join, or `trilith events append`) and train on that, or leave "
+            "replay out",
         )
     share: Any = train.replay
     return replace(
@@ -108,9 +108,9 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
 def serve_section(
     job: LoadedJob, errors: ErrorLocations, replicas: int | None = None
 ) -> ServingConfig:
-    """Resolve the serve section. Raises JobFileError.
+    """Resolve the job file's `serve` section into a serving configuration. Raises JobFileError.
 
-    replicas: Overrides the job's total number of replicas, over all parts.
+    replicas: Overrides the job's total number of replicas.
     """
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
@@ -121,7 +121,7 @@ def serve_section(
             "raise serve.replicas",
         )
     if serve.sync_interval_s == 0:
-        errors.reject(("serve", "sync_interval"), "found 0; set it above 0, 1s is usual")
+        errors.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
     host, port = host_and_port(serve.listen)
     metrics_host, metrics_port = (
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
@@ -164,7 +164,8 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     if job.settings.events is None and kafka is None:
         errors.reject(
             ("serve", "impressions"),
-            "needs a place to write the stream: add events: {path: events}, or join.kafka for a topic",
+            "logging impressions needs a place to write the stream: add events: {path: events}, or "
+            "join.kafka for a topic",
         )
     columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
     if section.item is not None and section.item not in columns:
@@ -201,7 +202,7 @@ def store_section(
     section = job.settings.store
     if url is not None:
         if not url:
-            errors.reject(("store", "url"), "is empty; name a folder or a URL, or leave it out")
+            errors.reject(("store", "url"), "the store's URL is empty; give a folder or URL")
         url_or_path(url, Path.cwd())  # rejects an invalid path before it enters the section
         section = StoreSection(url) if section is None else replace(section, url=url)
     if section is None:
@@ -236,9 +237,10 @@ def store_section(
 def init_section(
     job: LoadedJob, errors: ErrorLocations, store: StoreSection | None, url: str | None
 ) -> InitFromSection | None:
-    """Resolve the checkpoint that warm-starts a new model, or return None. Raises JobFileError.
+    """Return the checkpoint from which a new model is warm-started, or None. Raises JobFileError.
 
-    store: The job's own store. url: Overrides the section, relative to the working directory.
+    store: The job's own checkpoint store.
+    url: Overrides init_from. A path is relative to the working directory.
     """
     section = job.settings.init_from
     if url is not None:
@@ -253,13 +255,13 @@ def init_section(
     if store is None:
         errors.reject(
             ("init_from",),
-            "needs a store to copy the initial weights into; add store: {url: ...}",
+            "a warm start needs a store to copy the initial weights into; add store: {url: ...}",
         )
     if os.path.realpath(plan.url) == os.path.realpath(store.url):
         errors.reject(
             ("init_from", "store"),
-            "is the job's own store, from which it resumes automatically; give the new model a store "
-            "of its own, or leave init_from out",
+            "init_from is the job's own store, from which it resumes automatically; give the new model "
+            "a store of its own, or leave init_from out",
         )
     return plan
 
@@ -277,7 +279,7 @@ def cluster_section(
         )
     wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
-        errors.reject(("cluster", "start_timeout"), "found 0; set it above 0, 60s is usual")
+        errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
     _check_resources(section, errors)
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
@@ -312,8 +314,8 @@ def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
     if plan.events is not None and plan.streams != plan.events.folder:
         errors.reject(
             ("join", "path"),
-            f"differs from events.path, {plan.events.folder}, which the job's processes read on a "
-            "cluster: leave it out",
+            f"join.path differs from events.path, {plan.events.folder}, which the job's processes read "
+            "on a cluster: leave it out",
         )
 
 
@@ -329,7 +331,7 @@ def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
             if name in _NAMED_RESOURCES:
                 errors.reject(
                     ("cluster", "resources", role.name, "custom", name),
-                    f"is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
+                    f"this name is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
                 )
 
 

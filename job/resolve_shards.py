@@ -120,8 +120,8 @@ def _check_sizes(
     if weights > _MOST_DENSE_FLOATS:
         errors.reject(
             ("model",),
-            f"has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are possible: "
-            "lower hidden, rank or dim",
+            f"the model has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are "
+            "possible: lower hidden, rank or dim",
         )
     tabled = sum(len(among) for among in features.tables.values())
     layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
@@ -148,7 +148,9 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
     for name in job.settings.tables:
         if name_tables_in([name]):
             errors.reject(
-                ("tables", name), "is reserved for the table of kept names; choose another name"
+                ("tables", name),
+                "this name is reserved for the table that stores original ID strings; choose "
+                "another name",
             )
         if name not in features.tables:
             errors.reject(
@@ -158,7 +160,7 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
 
 
 def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Features) -> TableSpec:
-    """Keep the rows of removed features under their previous TTL."""
+    """Add the slots of removed features to a table, so that their embeddings are kept until they expire."""
     if learned is None or not reserved:
         return table
     known = {policy.slot for policy in table.slots}
@@ -231,18 +233,18 @@ def _check_uncertainty(
     path = ("serve", "uncertainty")
     loss = Defaults(job).loss
     if loss.heads or loss.of_numbers:
-        errors.reject(path, "needs a single label that is 0 or 1; leave it out")
+        errors.reject(path, "uncertainty needs a single label that is 0 or 1; leave it out")
     if not model.leading_zeros:
         errors.reject(
             path,
-            f"needs a linear weight for each ID, which model kind {job.settings.model.kind} does not "
-            "have; leave it out, or use logistic, fm or deepfm",
+            "uncertainty estimation needs a linear weight for each ID, which model kind "
+            f"{job.settings.model.kind} does not have; leave it out, or use logistic, fm or deepfm",
         )
     if optimizer.evidence(np.ones((1, optimizer.state_width(1)), np.float32)) is None:
         errors.reject(
             path,
-            f"needs an optimizer that tracks each weight's confidence, which {optimizer.name} does not; "
-            "use kalman, ftrl or adagrad, or leave it out",
+            "uncertainty estimation needs an optimizer that tracks each weight's confidence, which "
+            f"{optimizer.name} does not; use kalman, ftrl or adagrad, or leave it out",
         )
 
 
@@ -259,12 +261,13 @@ def _check_table(
     if not has_clock(job):
         errors.reject(
             (*path, "admission_window"),
-            "is a duration in event time, but events have no time; add event_time: {column: ...}, or "
-            "leave it out",
+            "the admission window is a duration in event time, but events have no time; add "
+            "event_time: {column: ...}, or leave it out",
         )
     if section.admission_window_s < 2:
         errors.reject(
-            (*path, "admission_window"), "is below 2s; set it to 2s or more, or leave it out"
+            (*path, "admission_window"),
+            "the admission window is below 2s; set it to 2s or more, or leave it out",
         )
 
 
@@ -297,8 +300,9 @@ def _slot_policies(
         if policies.setdefault(policy.slot, policy) != policy:
             errors.reject(
                 path,
-                f"shares slot {policy.slot} with another feature that has another ttl, admission or "
-                "learning_rate; set these in one of them only, or give it a slot of its own",
+                f"this feature shares slot {policy.slot} with another feature that has another ttl, "
+                "admission or learning_rate; set these in one of them only, or give it a slot of its "
+                "own",
             )
     return tuple({**plain, **policies}.values())
 
@@ -310,12 +314,12 @@ def _check_feature(
         if not has_clock(job):
             errors.reject(
                 (*path, "ttl"),
-                "is a duration in event time, but events have no time; add event_time: {column: ...}, "
-                "or event_time: {records_per_s: 1000} to count records, or leave ttl out",
+                "the TTL is a duration in event time, but events have no time; add event_time: "
+                "{column: ...}, or event_time: {records_per_s: 1000} to count records, or leave ttl out",
             )
         if section.ttl < 1:
             errors.reject(
-                (*path, "ttl"), "is below a second; set it to 1s or more, or leave it out"
+                (*path, "ttl"), "the TTL is below a second; set it to 1s or more, or leave it out"
             )
     admission = section.admission
     if admission is not None and (admission.after is None) == (admission.probability is None):

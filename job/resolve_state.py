@@ -1,4 +1,4 @@
-"""Choose the enrichers of a job, and add their state tables to its shards."""
+"""Set up a job's stateful features, such as histories and counts, and the tables that hold their state."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def with_enrichers(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
-    """Add the enrichers that the features need, ahead of the statistics. Raises JobFileError."""
+    """Add the components (enrichers) that compute stateful features, such as histories. Raises JobFileError."""
     expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
     if not enrichers:
@@ -42,9 +42,9 @@ def with_state_tables(
     unique: UniqueEvents | None,
     learned: TrainedModel | None,
 ) -> tuple[ShardSpec, ...]:
-    """Add the tables of seen events and of enrichers.
+    """Add state tables to the shard specs, for event deduplication and for stateful features.
 
-    Stored rows may be wider than the job needs. Stored slots and tables that it no longer needs expire.
+    If a checkpoint has state that the job no longer needs, that state is set to expire.
     """
     stored = {}
     if learned is not None:
@@ -71,7 +71,7 @@ def with_state_tables(
 
 
 def _check(job: LoadedJob, name: str, errors: ErrorLocations) -> None:
-    """Reject settings under which a feature would not have the value that it had at event time."""
+    """Raise JobFileError if a stateful feature is used without event time, or with repeated data."""
     train = job.settings.train
     path = ("features", [one.name for one in job.settings.features].index(name))
     if not has_clock(job):

@@ -84,7 +84,7 @@ def with_statistics(
         if window_s % TICK_S:
             errors.reject(
                 (*_PATH, "windows", at),
-                f"is {window_s:g} s; give an even number of seconds, 10 or more",
+                f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
     measured = _measured(section.count, labels, errors)
@@ -112,7 +112,7 @@ def with_statistics(
 def _means(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
-    """Yield each column's mean for each single ID, in the same slate contexts as its other inputs."""
+    """Yield the running-mean features of the given columns, for each ID feature that is counted on its own."""
     contexts: dict[CounterKey, dict[Context, None]] = {}
     for one in inputs:
         if len(one.of.of) == 1:
@@ -124,7 +124,7 @@ def _means(
 def _measured(
     names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
 ) -> Collection[str]:
-    """Return the outcomes selected by statistics.count, or all if None. Raises JobFileError."""
+    """Return the event types to count (views and labels), as selected by statistics.count."""
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
     for at, name in enumerate(names or ()):
         if name not in outcomes:
@@ -137,28 +137,30 @@ def _measured(
 
 
 def _check(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Reject settings under which statistics would differ from their values at event time."""
+    """Raise JobFileError if statistics are used without event time, or with repeated or generated examples."""
     settings = job.settings
     if not has_clock(job):
         errors.reject(
-            _PATH, "need event time, but events have none; add event_time: {column: ..., unit: s}"
+            _PATH,
+            "statistics need event time, but events have none; add event_time: {column: ..., unit: s}",
         )
     if settings.train.passes > 1:
         errors.reject(
             _PATH,
-            f"depend on the order of events, but train.passes: {settings.train.passes} reads the stream "
-            "again; remove train.passes or statistics",
+            f"statistics depend on the order of events, but train.passes: {settings.train.passes} reads "
+            "the stream again; remove train.passes or statistics",
         )
     if settings.train.replay is not None:
         errors.reject(
             _PATH,
-            "depend on the order of events, but train.replay repeats old examples; remove train.replay "
-            "or statistics",
+            "statistics depend on the order of events, but train.replay repeats old examples; remove "
+            "train.replay or statistics",
         )
     if settings.negatives is not None and settings.negatives.draw is not None:
         errors.reject(
             _PATH,
-            "count real impressions, but drawn negatives were never shown; leave negatives.draw out",
+            "statistics count real impressions, but drawn negatives were never shown; leave "
+            "negatives.draw out",
         )
 
 

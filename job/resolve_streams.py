@@ -1,4 +1,4 @@
-"""Check that feedback can reach training, and derive the rules for the records of a job's streams (ADR 0080)."""
+"""Check that feedback reaches training, and derive validation rules for a job's incoming events (ADR 0080)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ACTIONS = "actions"
 
 
 def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Raise JobFileError if a job that serves would take impressions or feedback, and never train on them."""
+    """Raise JobFileError if a serving job would accept impressions or feedback but never train on them."""
     settings = job.settings
     events, join, impressions = settings.events, settings.join, settings.serve.impressions
     others = () if events is None else events.other_streams
@@ -37,8 +37,9 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
         wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
         errors.reject(
             ("source",),
-            f"does not read the examples that join writes, so feedback would never be trained on; set source: "
-            f"{{format: {wanted}}}, or, if another program reads them, add {join.examples} to events.other_streams",
+            "the source does not read the examples that join writes, so feedback would never be "
+            f"trained on; set source: {{format: {wanted}}}, or, if another program reads them, add "
+            f"{join.examples} to events.other_streams",
         )
     made = {*join.labels, *(f"{name}_delay_us" for name, one in join.labels.items() if one.delay)}
     labels = _label_columns(job)
@@ -51,7 +52,7 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
 
 
 def missing_join(job: LoadedJob) -> str | None:
-    """Return the reason to reject feedback if the job logs impressions that it does not join, and declares no other reader."""
+    """Return an error message if no joiner reads the job's logged impressions, or else None."""
     settings, impressions = job.settings, job.settings.serve.impressions
     others = () if settings.events is None else settings.events.other_streams
     if (
@@ -79,7 +80,8 @@ def _check_impressions_are_joined(
     elif join.kafka is None and not _is_events_folder(job, streams_folder(job)):
         errors.reject(
             ("join", "path"),
-            f"differs from events.path, where impressions and feedback are written; leave it out. {otherwise}",
+            "join.path differs from events.path, where impressions and feedback are written; leave it "
+            f"out. {otherwise}",
         )
 
 
@@ -162,7 +164,7 @@ def _reads_examples(job: LoadedJob, join: JoinSection) -> bool:
 
 
 def _source_folder(job: LoadedJob) -> Path | None:
-    """Return the folder of the stream that the job trains on, or None if the source is no embedded log."""
+    """Return the folder of the job's input stream, or None if the source is not an embedded event log."""
     source = job.settings.source
     if not isinstance(source, EmbeddedLogSource):
         return None

@@ -50,7 +50,7 @@ class SlateRoles:
 def shown_feature(
     job: LoadedJob, features: FeatureSpec, page: str | None, first_records: FirstRecords
 ) -> str | None:
-    """Return the item ID feature, or None if there are no slates or event times, or it is not known yet."""
+    """Return the name of the item ID feature of a job with slates, or None if it cannot be determined."""
     if (page is None and job.settings.explode is None) or not has_clock(job):
         return None
     known = [
@@ -63,7 +63,7 @@ def shown_feature(
 
 
 def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRoles | None:
-    """Return the roles fixed when the store was created, or None if the store has no statistics."""
+    """Recover the item, context and user features from a stored model's statistics, or return None."""
     ids = [
         dict(one.settings).get("ids", "").split(", ")
         for one in learned.description.features or ()
@@ -88,7 +88,7 @@ def roles_of(
     page: str | None,
     first_records: FirstRecords,
 ) -> SlateRoles:
-    """Infer the features' roles. Without evidence, treat all of them as item features."""
+    """Infer which ID features describe items, context and the user. By default, all are item features."""
     found = None
     if page is not None or job.settings.explode is not None:
         found = _observed_roles(job, features, known, page, first_records)
@@ -102,9 +102,9 @@ def _observed_roles(
     page: str | None,
     first_records: FirstRecords,
 ) -> SlateRoles | None:
-    """Infer roles from the lists of `explode` or from the first records, or return None.
+    """Infer which features vary within a slate, from `explode` or the first records. Return None if unknown.
 
-    The item feature with the most distinct IDs comes first, as the item ID. The others are its categories.
+    The varying feature with the most distinct IDs is taken as the item ID, and is listed first.
     """
     explode = job.settings.explode
     if explode is not None:
@@ -137,7 +137,7 @@ def _observed_roles(
 
 
 def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles | None:
-    """Infer roles from serve.impressions.item when there are no records yet, or return None."""
+    """Identify the item features from serve.impressions.item, for a stream that has no records yet."""
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
     items = tuple(one.name for one in known if item in one.columns)

@@ -110,7 +110,8 @@ class ParquetSource(FilesSource):
         repr=False,
     )
     read_with: Literal["pyarrow", "ray_data"] = key(
-        "Library that decodes the files. ray_data spreads decoding over a cluster (needs trilith[data]).",
+        "Library that decodes the files. ray_data spreads decoding over a cluster (needs the 'data' "
+        "extra).",
         "ray_data",
         default="pyarrow",
     )

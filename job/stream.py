@@ -1,4 +1,4 @@
-"""Read a job's stream for a worker, pass by pass, resuming from the shards' positions."""
+"""Read a job's stream for a training worker, resuming from the offsets that the shards have applied."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def open_stream(
     *,
     unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
-    """Yield the number and the prepared batches of each remaining pass. See passes() for the arguments."""
+    """Yield each remaining pass over the data as (pass number, training batches). See passes() for arguments."""
     if unread is not None:
         unread.begin()
     _, stage = source_of(plan.source, partitions)
@@ -98,11 +98,12 @@ def passes(
     windows: Windows | None = None,
     unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
-    """Yield the number and the remaining batches of each pass over the source. A finished pass has no
-    batches.
+    """Yield each pass over the source as (pass number, batches that are not yet trained on).
 
     partitions: The partitions to read, by their names in the first pass.
-    states: Each shard's positions. skips: Ranges to leave out. unread: Records read failures.
+    states: The stream offsets that each shard has applied.
+    skips: Offset ranges to leave out.
+    unread: Collects read failures.
     only_uneven, is_over, windows: See StreamReader.
     """
     source, stage = source_of(plan.source, partitions)
@@ -157,7 +158,7 @@ def _reader(
 
 
 def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
-    """Return a key for each record that is equal within a slate."""
+    """Return a key for each record, such that records of the same slate have equal keys."""
     keys = plan.examples.features.slate_keys(columns)
     if plan.open_join is None and only_counted(columns) is None:
         return keys
@@ -172,12 +173,12 @@ def _splits_freely(plan: Plan) -> bool:
 
 
 def _grown(batch_size: int, place: int) -> int:
-    """Return the batch size at a stream position. It doubles each time the stream has doubled."""
+    """Return the batch size after `place` records. It doubles whenever the number of records has doubled."""
     return batch_size << min((place >> _GROWS_AFTER).bit_length(), _MOST_DOUBLINGS)
 
 
 def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
-    """Read the examples of a span again. Raises ingest.errors.SourceError."""
+    """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
     number = pass_of(span.partition)
     source, _ = source_of(plan.source, [name_in_source(span.partition)])
     # Do not wait for records that have been deleted.
@@ -192,7 +193,7 @@ def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
 
 
 def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
-    """Date historical batches by event time instead of read time, so that the served model's age is accurate."""
+    """Use event time as the ingestion time of historical batches, so that staleness reflects their age."""
     for prepared in batches:
         batch = prepared.batch
         if batch.size:
@@ -201,7 +202,7 @@ def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
 
 
 def _stop(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
-    """Return the position at which this pass stops, or None for the end of the stream.
+    """Return the record count at which this worker stops because of train.max_examples, or None for no limit.
 
     `known` is the total number of partitions. Each worker stops after its share of the remaining records.
     """

@@ -33,8 +33,9 @@ class TrainSection:
         default=None,
     )
     batch_size: Annotated[int, written_as(Annotated[int, bounded(gt=0, le=1 << 20)] | None)] = key(
-        "Examples per batch. With per-example updates, the examples between two pushes. A record with "
-        "`explode` is never split, so it may exceed this size. null: a default for the model.",
+        "Examples per batch. With per-example updates, this is the number of examples between two "
+        "writes to the shard. A record with `explode` is never split, so it may exceed this size. "
+        "null: a default for the model.",
         256,
         default=None,
     )
@@ -118,9 +119,9 @@ class TrainSection:
         default=1,
     )
     max_drift_s: Duration | None = key(
-        "How far in event time a worker may always run ahead of the slowest worker. Raise it to read "
-        "files of different days in parallel. Jobs with statistics or histories cannot set it. null: "
-        "one minute.",
+        "How far a worker may run ahead of the slowest worker, in event time, without having to wait. "
+        "Raise it to read files of different days in parallel. Jobs with statistics or histories "
+        "cannot set it. null: one minute.",
         "1d",
         name="max_drift",
         default=None,

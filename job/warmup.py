@@ -112,7 +112,7 @@ def warm_up(
 
 
 def _without_encoders(plan: Plan) -> Plan:
-    """Replace texts by vectors. Only the store knows which version of an encoder to load."""
+    """Replace text-encoder features with plain vector features, so that warm-up loads no encoder."""
     spec = plan.examples.features
     features = tuple(
         Vector(one.name, one.column, one.size, attribute_of=one.attribute_of)
@@ -155,9 +155,7 @@ def _warm_up_sync(shards: Sequence[Shard], *, replicas: bool) -> None:
 
 
 def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
-    """Predict from an empty replica. The real replica applies no updates during its own warm-up, so that must
-    be fast.
-    """
+    """Compile the prediction kernels by predicting from an empty, temporary replica."""
     clock, config = ManualClock(0), plan.serve
     replica = replica_of(specs, clock, make_model=plan.make_model)
     for spec in specs:
@@ -168,7 +166,7 @@ def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
 
 
 def _warm_up_joiner() -> None:
-    """Join an impression and its click now, because compiling later would take CPU from the servers."""
+    """Compile the joiner's kernels by joining one synthetic impression with a click."""
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", window_us=1),)))
     shown: dict[str, Any] = {REQUEST: ["warm-up"], ITEM: ["1"], TIME: [0]}
     impressions = pa.RecordBatch.from_pydict(shown)
@@ -233,7 +231,7 @@ def _synthetic(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
 
 
 def _warm_up_store(spec: ShardSpec, blocks: Sequence[Block]) -> None:
-    """Save, merge, compact and restore the first blocks of a synthetic shard 0."""
+    """Compile the checkpoint kernels by saving, merging, compacting and restoring a synthetic shard."""
     merge_blocks(blocks)
     with TemporaryDirectory(prefix="trilith-") as folder:
         location = open_location(folder)

@@ -106,7 +106,7 @@ class MovedModules:
 
 
 def forward(old: str, new: str) -> Callable[[str], Any]:
-    """Return a `__getattr__` for module `old`, which finds the classes that are now in module `new`."""
+    """Return a module-level `__getattr__` that redirects class lookups from module `old` to module `new`."""
 
     def attribute(name: str) -> Any:
         if not name[0].isupper() or not hasattr(module := import_module(new), name):

@@ -41,14 +41,14 @@ _GIT_S = 60.0
 
 
 class Build(NamedTuple):
-    """A version and its abbreviated commit hash, or None if the commit is unknown."""
+    """A build's version and abbreviated commit hash. `commit` is None if it is unknown."""
 
     version: str
     commit: str | None
 
 
 def stamp() -> str:
-    """Return the version for setuptools, and record it in a packaged file. Raises as build_of() does."""
+    """Return the package version for setuptools, and save it in built.json. Raises ValueError."""
     is_sdist = (_ROOT / "PKG-INFO").exists() and _STAMP.exists()
     if is_sdist:
         return _stamped().version
@@ -58,13 +58,13 @@ def stamp() -> str:
 
 
 def running() -> Build:
-    """Return the running build: as stamped for a wheel, or from the current state of a checkout."""
+    """Return the version and commit of the running code, from git in a checkout or else from built.json."""
     is_checkout = (_ROOT / ".git").exists() and (_ROOT / "pyproject.toml").exists()
     return build_of(_ROOT) if is_checkout or not _STAMP.exists() else _stamped()
 
 
 def build_of(root: Path) -> Build:
-    """Return the build of a source tree. Raises ValueError for an invalid tag or TRILITH_COMMIT."""
+    """Return the version and commit of a source tree. Raises ValueError for an invalid tag or TRILITH_COMMIT."""
     given = os.environ.get(_VARIABLE, "").strip()
     logged = None if given else _git(root, "log", "-1", f"--format={_FORMAT}")
     found = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())

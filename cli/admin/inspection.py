@@ -182,7 +182,7 @@ def slot_in(text: str) -> int | str:
 
 
 def row_object(row: InspectedRow) -> dict[str, Any]:
-    """Convert a row for JSON. `identity` is the fid without its slot, which fits any JSON integer."""
+    """Convert an embedding row to a JSON object, adding `identity`: the feature ID without its slot bits."""
     return {**asdict(row), "identity": row.fid & _LAST_IDENTITY}
 
 

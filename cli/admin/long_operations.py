@@ -61,7 +61,7 @@ class _Call(Generic[T]):
 
 
 def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
-    """Run an operation on a job and show what it is waiting for.
+    """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
     is the operation's name in the job's status, and `what` is the progress text.
@@ -92,7 +92,7 @@ def _poll(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
 
 
 def _is_cancelled(job: AdminClient, name: str) -> bool:
-    """Offer to cancel. Return True to keep waiting: the operation was cancelled, or cannot be."""
+    """Ask the user whether to cancel an operation. Return True if the caller should wait for its result."""
     left = (
         f"{name} is still running: see ps-admin status; to cancel it, run ps-admin cancel "
         f"{shlex.quote(name)}"

@@ -27,7 +27,7 @@ class ProgressText:
         self.what = what
 
 
-# The step of the outermost progress(); a process runs one command.
+# The text of the outermost progress() call. A process runs only one command.
 _current: list[ProgressText] = []
 
 

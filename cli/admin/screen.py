@@ -49,7 +49,7 @@ def id_of(row: InspectedRow) -> str:
 
 
 def positions(found: Mapping[str, int]) -> str:
-    """Format the offset of each partition on one line, or their total if there are many."""
+    """Format the stream offset of each partition on one line, or only the total if there are many partitions."""
     if len(found) > _PARTITIONS_SHOWN:
         return f"{sum(found.values()):,} records of {len(found):,} partitions"
     return ", ".join(f"{title_of(name)} at {offset:,}" for name, offset in found.items()) or UNKNOWN

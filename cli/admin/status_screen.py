@@ -252,7 +252,7 @@ def _guard_note(guard: GuardStatus, now_us: int) -> Text:
 
 @dataclass
 class _QuitKey:
-    """Waits for q on a terminal in character mode; without a terminal, only waits."""
+    """A listener for the quit key, q. If standard input is not a terminal, it only sleeps."""
 
     on_terminal: bool
 

@@ -117,7 +117,7 @@ def with_parameters(
     more: Mapping[str, Any],
     defaults: Mapping[str, Any] | None = None,
 ) -> Callable[..., None]:
-    """Set the signature that typer sees to `own` plus the options in `more`, whose default is None unless given."""
+    """Give a typer command the parameters `own` plus the options `more`, which default to `defaults` or None."""
     hints = get_type_hints(inspect.unwrap(command), include_extras=True)
     parameters = [
         one.replace(annotation=hints[one.name], kind=inspect.Parameter.KEYWORD_ONLY) for one in own

@@ -116,7 +116,7 @@ def _text(before: TextIO, output: _Output) -> TextIO:
 
 
 def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Replace unencodable characters using _PLAIN. This is a codecs error handler."""
+    """Replace characters that the terminal cannot encode with ASCII. This is a codecs error handler."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     found = error.object[error.start : error.end]

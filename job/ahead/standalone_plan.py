@@ -32,7 +32,7 @@ class _Environment(dict[str, str]):
         self._file = file
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Look up a variable. The caller has already checked that the file's size is reasonable."""
+        """Return an environment variable, or a placeholder if the job file uses the variable and it is unset."""
         if not super().get(name) and f"${{{name}}}".encode() in self._file.read_bytes():
             self[name] = f"{_STAND_IN}-{name}"
         return super().get(name, default)
@@ -49,7 +49,7 @@ def standalone_plan_of(file: Path) -> Plan | None:
 
 
 def _job_of(document: Document, environment: _Environment) -> LoadedJob:
-    """Validate the job. Keys that cannot hold a placeholder, such as a port, get their defaults."""
+    """Validate the job file. If a key such as a port depends on an unset variable, use the key's default."""
     try:
         return checked_job(document, environment)
     except JobFileError as error:
@@ -65,8 +65,8 @@ def _job_of(document: Document, environment: _Environment) -> LoadedJob:
     except JobFileError as error:
         needed = {document.dotted(path) for path in unset}
         reported = (
-            "is required, but its environment variable is not set; set the variable, or omit the job "
-            "file to compile all kernels"
+            "this key is required, but its environment variable is not set; set the variable, or omit "
+            "the job file to compile all kernels"
         )
         raise JobFileError(
             [replace(one, message=reported) if one.key in needed else one for one in error.problems]

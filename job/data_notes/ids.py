@@ -53,7 +53,7 @@ _HOW = "a `computed` column can normalize them"
 
 
 def check(poll: DataPreview) -> Iterator[str]:
-    """Check the IDs of the first records."""
+    """Return warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
     sample, explode = IdSample(poll.examples.features), poll.examples.explode
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         first = records.slice(0, _MOST_RECORDS)
@@ -79,7 +79,7 @@ class IdSample:
                 self._values.setdefault(column, []).append(present)
 
     def notes(self) -> Iterator[str]:
-        """Yield a line for each finding. Its first three words are the same for any sample."""
+        """Yield one warning per problem found in the IDs. The first three words identify the problem."""
         features = self._spec.features
         owners = {one.by for one in features if isinstance(one, History)}
         owners |= {one.attribute_of for one in features if one.attribute_of}
@@ -147,7 +147,7 @@ def _invisible(text: str) -> str | None:
 
 
 def _outlier(counts: I64) -> int | None:
-    """Return the index of an ID that is far more frequent than all of many others."""
+    """Return the index of the most frequent ID if it is far more frequent than any other, or else None."""
     if len(counts) <= _LEAST_IDS:
         return None
     second, most = np.sort(counts)[-2:]

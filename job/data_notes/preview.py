@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DataPreview:
-    """A job with the first records of its first, middle and last partition, skipping empty ones.
+    """A job and a sample of its data: `heads` holds the first records of up to three partitions.
 
     source: Allows reading more records. If None, only `heads` is available.
     """
@@ -32,7 +32,7 @@ class DataPreview:
     source: Source | None = None
 
     def first_chunks(self) -> Iterator[pa.RecordBatch]:
-        """Yield more records of each head's partition than a preview has, if they are cheap to read."""
+        """Yield the first full chunk of each previewed partition, unless the source is sorted or live."""
         section = self.job.settings.source
         # Sorting would read the whole file, and a live source may block.
         is_plain = isinstance(section, FilesSource) and not (section.order_by or section.follow)

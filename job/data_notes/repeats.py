@@ -31,7 +31,7 @@ _NO_SLOT = np.uint64(0)
 
 
 def check(poll: DataPreview) -> Iterator[str]:
-    """Yield a warning if records repeat an earlier event ID and all other columns that the job reads."""
+    """Yield a warning if the first records contain duplicate events and source.unique is not set."""
     source = poll.job.settings.source
     if not isinstance(source, FilesSource) or unique_column(source) is not None:
         return
@@ -73,7 +73,7 @@ def _head(
 
 
 def _repeated(head: EventChunk, name: str) -> int:
-    """Count duplicates by this column. Return 0 if any two records with the same value differ."""
+    """Count the records that repeat an earlier value of column `name`. Return 0 if it is not an event ID."""
     column, _ = identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
     distinct, first, numbers = np.unique(fids, return_index=True, return_inverse=True)

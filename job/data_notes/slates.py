@@ -21,7 +21,7 @@ _LEAST_IDS = 30
 
 
 def check_undeclared(poll: DataPreview) -> Iterator[str]:
-    """Report undeclared slates, if statistics or histories would leak labels between their records."""
+    """Warn if consecutive records look like one slate but the job names no slate column, which leaks labels."""
     examples, features = poll.examples, poll.examples.features
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
@@ -43,7 +43,7 @@ def check_undeclared(poll: DataPreview) -> Iterator[str]:
 
 
 def check_shared_ids(poll: DataPreview) -> Iterator[str]:
-    """Report slate IDs that several partitions share."""
+    """Warn if the same slate ID occurs in several partitions of the stream."""
     column = poll.job.settings.train.metrics.impression_column
     if column is None:
         return

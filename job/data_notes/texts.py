@@ -1,4 +1,4 @@
-"""Report strings that hold several values but are read as one."""
+"""Warn about strings that contain a list of values but would be read as a single ID."""
 
 from __future__ import annotations
 

@@ -175,7 +175,8 @@ def test_a_job_does_not_write_among_its_data(
     source = {"format": "csv", "path": "data"}
     result = trilith("train", write_job(tmp_path, **{**CSV_JOB, "source": source}, **changes))
     assert result.exit_code == 2
-    assert f"{key}: is among the files that source reads" in " ".join(result.output.split())
+    what = {"train.quarantine": "the quarantine file", "store.url": "the store"}[key]
+    assert f"{key}: {what} is among the files that source reads" in " ".join(result.output.split())
 
 
 @pytest.mark.system

@@ -121,7 +121,7 @@ def test_a_part_that_does_not_exist_is_rejected(tmp_path: Path) -> None:
 def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["join", str(write_job(tmp_path))])
     assert result.exit_code == 2
-    assert "join: is missing" in result.output
+    assert "join: the job file has no join section" in result.output
 
 
 @pytest.mark.parametrize(

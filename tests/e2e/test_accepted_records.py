@@ -62,11 +62,15 @@ def screened(folder: Path, sections: dict[str, Any], stream: str, *objects: dict
                 "join": {**LOOP["join"], "path": "a"},
                 "source": {"format": "log", "path": "a/examples"},
             },
-            "join.path: differs from events.path",
+            "join.path: join.path differs from events.path",
             "impressions",
         ),
-        ({"source": DIRECT["source"]}, "source: does not read.*events/examples", "examples"),
-        ({"join": KAFKA_JOIN}, "source: does not read.*topic: examples", "examples"),
+        (
+            {"source": DIRECT["source"]},
+            "source: the source does not read.*events/examples",
+            "examples",
+        ),
+        ({"join": KAFKA_JOIN}, "source: the source does not read.*topic: examples", "examples"),
         (
             {"label": {"column": "clicked"}},
             "label: found clicked.*only the labels click",

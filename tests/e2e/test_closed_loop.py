@@ -158,7 +158,7 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
-        ({"events": None}, r"serve\.impressions: needs a place .*add events"),
+        ({"events": None}, r"serve\.impressions: logging impressions needs a place .*add events"),
         (
             {"serve": {"impressions": {"item": "item"}}},
             r"serve\.impressions\.item: no feature reads a column item, did you mean item_id",

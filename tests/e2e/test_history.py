@@ -216,7 +216,7 @@ LOG = {"format": "log", "path": "events"}
     ("changes", "told"),
     [
         ({"event_time": None}, "stages: history ends at an event time, but events have none"),
-        ({"train": {"passes": 2}}, "train.passes: applies to the whole stream"),
+        ({"train": {"passes": 2}}, "train.passes: train.passes applies to the whole stream"),
         ({"source": {**LOG, "from": "end"}}, "source.from: found end"),
         (
             {"stages": {"history": {**PAST, "follow": True}}},
@@ -226,7 +226,10 @@ LOG = {"format": "log", "path": "events"}
             {"stages": {"history": LOG}},
             "stages.until: is missing; the history is a stream that may still grow",
         ),
-        ({"stages": {"history": LOG}, "source": LOG}, "stages.history: is the stream that source"),
+        (
+            {"stages": {"history": LOG}, "source": LOG},
+            "stages.history: the history is the stream that source",
+        ),
         ({"stages": {"history": PAST, "until": "soon"}}, "stages.until: found soon"),
         ({"stages": {"history": PAST, "until": until(0), "since": until(1)}}, "is not before"),
         (

@@ -169,7 +169,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"label": {"column": "cooked"}}, "label: is for jobs with one label"),
+        ({"label": {"column": "cooked"}}, "label: this section is for jobs with one label"),
         ({"model": {"kind": "fm"}}, "use deepfm for several labels"),
         ({"train": {"grain": "example"}}, "several labels train on batches"),
         (

@@ -229,18 +229,21 @@ URL = "http://127.0.0.1:1"
 @pytest.mark.parametrize(
     ("keys", "told"),
     [
-        ({"payload": "avro"}, r"payload: found avro, .* add registry"),
-        ({"payload": "json", "registry": {"url": URL}}, r"registry: is for payload: avro"),
-        ({"registry": {"url": "127.0.0.1:1"}}, r"registry\.url: should be like"),
+        ({"payload": "avro"}, r"payload: avro messages need .* add registry"),
+        (
+            {"payload": "json", "registry": {"url": URL}},
+            r"registry: a schema registry is for payload: avro",
+        ),
+        ({"registry": {"url": "127.0.0.1:1"}}, r"registry\.url: the registry URL should be like"),
         (
             {"registry": {"url": f"http://me:{SECRET}@127.0.0.1:1"}},
             r"url: .* username and password",
         ),
-        ({"registry": {"url": URL, "tls": {}}}, r"registry\.tls: is for a url with https"),
+        ({"registry": {"url": URL, "tls": {}}}, r"registry\.tls: TLS settings need an https URL"),
         ({"registry": {"url": URL, "password": SECRET}}, r"only one of username and password"),
         (
             {"registry": {"url": URL, "token": f"Bearer {SECRET}"}},
-            r"registry\.token: contains spaces",
+            r"registry\.token: the token contains spaces",
         ),
         (
             {"registry": {"url": URL, "username": "me", "password": SECRET, "token": SECRET}},

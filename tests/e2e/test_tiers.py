@@ -131,9 +131,9 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
     [
         ({"base": {"job": "nowhere.yaml"}}, r"base\.job: .*nowhere.yaml cannot be read"),
         ({"base": {"job": WEEKLY, "store": "none"}}, "has no snapshot to use as a base"),
-        ({"base": {"job": "live.yaml"}}, "bases cannot nest"),
+        ({"base": {"job": "live.yaml"}}, "must not have a base itself"),
         ({"model": {"kind": "deepfm"}}, "put layers into the base"),
-        ({"train": {"initial_bias": 1}}, "initial_bias: cannot be combined with base"),
+        ({"train": {"initial_bias": 1}}, "initial_bias: a job with a base model cannot"),
         ({"serve": {"processes": 2}}, "leave it out, and raise replicas"),
         (
             {"features": [{"name": "user", "kind": "categorical", "column": "user_id"}]},

@@ -113,14 +113,14 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
                     "unique": {"column": "id", "within": "1h"},
                 }
             },
-            "source.unique.within: is a duration in event time, but events have no time",
+            "source.unique.within: the deduplication window is a duration in event time, but events have no time",
         ),
         (
             {
                 "source": {"format": "jsonl", "path": "x", "unique": {"column": "id", "within": 0}},
                 "event_time": {"column": "at"},
             },
-            "source.unique.within: is below a second",
+            "source.unique.within: the window is below a second",
         ),
         (
             {"source": {"format": "jsonl", "path": "x", "unique": {"colum": "id"}}},
@@ -135,7 +135,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
                 },
                 "event_time": {"column": "at"},
             },
-            "stages.history.unique: applies to the whole stream: set it in source",
+            "stages.history.unique: deduplication applies to the whole stream: set it in source",
         ),
     ],
 )

@@ -48,8 +48,8 @@ def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
     ("section", "message"),
     [
         ({"listen": "0.0.0.0:8600"}, r"events\.listen: .*add events\.tokens"),
-        ({"listen": "127.0.0.1:86000"}, r"events\.listen: .*ports end at 65535"),
-        ({"sync_every": 0}, r"events\.sync_every: found 0"),
+        ({"listen": "127.0.0.1:86000"}, r"events\.listen: invalid port .*use 0 to 65535"),
+        ({"sync_every": 0}, r"events\.sync_every: the interval must be above 0"),
     ],
 )
 def test_what_cannot_work_is_rejected_at_its_key(

@@ -109,14 +109,14 @@ def test_in_one_process_the_section_changes_nothing() -> None:
         ({"train": {"grain": "example"}}, "train.grain: found example; .* without --cluster"),
         (
             {"cluster": {"start_timeout": 0}},
-            "cluster.start_timeout: found 0; set it above 0",
+            "cluster.start_timeout: the timeout must be above 0",
         ),
         ({"cluster": {"shards": 0}}, "cluster.shards: found 0"),
         ({"cluster": {"standby_apart": "never"}}, "'required' or 'preferred'"),
         ({"cluster": {"worker": 1}}, "unknown key, did you mean workers?"),
         (
             {"cluster": {"resources": {"shard": {"custom": {"CPU": 2}}}}},
-            "cluster.resources.shard.custom.CPU: is not a custom resource; give it as num_cpus",
+            "cluster.resources.shard.custom.CPU: this name is not a custom resource; give it as num_cpus",
         ),
         ({"cluster": {"resources": {"shard": {"memory": "much"}}}}, "such as 500MB"),
         (
@@ -125,7 +125,7 @@ def test_in_one_process_the_section_changes_nothing() -> None:
         ),
         (
             {"cluster": {"replicas": 1}, "events": {}, "join": {**JOIN, "path": "other"}},
-            "join.path: differs from events.path, /jobs/events",
+            "join.path: join.path differs from events.path, /jobs/events",
         ),
     ],
 )

@@ -194,7 +194,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
                 {"name": "b", "kind": "categorical", "slot": 5, "ttl": "2d"},
             ]
         },
-        ["features[b]: shares slot 5", "a slot of its own"],
+        ["features[b]: this feature shares slot 5", "a slot of its own"],
     ),
     (
         {
@@ -209,9 +209,12 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
     ),
     ({"serve": {"listen": "h:65535", "replicas": 2}}, ["serve.listen", "ports end at 65535"]),
     ({"serve": {"parts": 2, "processes": 2}}, ["serve.processes", "raise serve.replicas"]),
-    ({"serve": {"sync_interval": 0}}, ["serve.sync_interval: found 0"]),
+    ({"serve": {"sync_interval": 0}}, ["serve.sync_interval: the interval must be above 0"]),
     ({"serve": {"tls": {"cert": "c"}}}, ["serve.tls.key: is missing"]),
-    ({"train": {"max_jump": 0}}, ["train.max_jump: found 0", "null for any jump"]),
+    (
+        {"train": {"max_jump": 0}},
+        ["train.max_jump: the limit must be above 0", "null for any jump"],
+    ),
     ({"train": {"metrics": {"window": 0}}}, ["train.metrics", "window_s must be above 0"]),
 ]
 
@@ -252,7 +255,7 @@ model:
         ("job: [\n", "is not YAML"),
         ("job:\u00a0a\nlabel: {column: b}\n", "line 1 has a non-breaking space"),
         ("job: a\nlabel:\n\tcolumn: b\n", "line 3 begins with a tab"),
-        ("job: a\njob: b\n", "bad.yaml:2: job: is given twice"),
+        ("job: a\njob: b\n", "bad.yaml:2: job: this key is given twice"),
         ("job: &x\n  a: *x\n", "refers to itself"),
         ("job: ${NO_SUCH_VARIABLE}\n", "NO_SUCH_VARIABLE is not set"),
         ('features:\n  - {name: "C{3..1}"}\n', "must be ascending"),
@@ -267,7 +270,9 @@ def test_a_text_that_is_not_a_job_file_is_rejected(text: str, said: str) -> None
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(JobFileError, match=r"none\.yaml: cannot be read: No such file"):
+    with pytest.raises(
+        JobFileError, match=r"none\.yaml: the job file cannot be read: No such file"
+    ):
         load_job(tmp_path / "none.yaml")
 
 

@@ -44,10 +44,13 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        (TIMED | {"guard": {"window": "10ms"}}, "guard.window: found less than 1s"),
+        (
+            TIMED | {"guard": {"window": "10ms"}},
+            "guard.window: the guard's window must be 1s or more",
+        ),
         (TIMED | {"guard": {"on_alarm": "roll_back"}}, "add store:"),
-        (TIMED | {"guard": {"webhook": "hooks/T0/secret"}}, "must be a URL starting with https"),
-        (TIMED | {"guard": {"columns": {"price": {}}}}, "checks nothing; set min, max or required"),
+        (TIMED | {"guard": {"webhook": "hooks/T0/secret"}}, "must be an https:// or http:// URL"),
+        (TIMED | {"guard": {"columns": {"price": {}}}}, "rule is empty; set min, max or required"),
         (TIMED | {"guard": {"columns": {"price": {"min": 2, "max": 1}}}}, "found 2, above max"),
         (UNTIMED | {"guard": {"window": "1m"}}, "these events have no time: set event_time"),
     ],

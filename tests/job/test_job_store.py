@@ -118,7 +118,7 @@ def test_a_given_store_replaces_that_of_the_job() -> None:
 
 
 def test_an_empty_store_url_is_rejected() -> None:
-    with pytest.raises(JobFileError, match=r"store\.url: is empty"):
+    with pytest.raises(JobFileError, match=r"store\.url: the store's URL is empty"):
         resolve(parse_job(job_text()), source=NoSource(), store="")
 
 
@@ -197,7 +197,7 @@ def test_loopback_needs_no_token_and_no_tls(host: str) -> None:
         ({"listen": "127.0.0.1:70000"}, "ports end at 65535"),
         (
             {"tokens": [{"env": "NOT_SET"}]},
-            "admin.tokens[0].env: names an environment variable that is not set",
+            "admin.tokens[0].env: this key names an environment variable that is not set",
         ),
         ({"tokens": [{"env": "HOME", "file": "x"}]}, "give either file or env"),
         ({"tls": {"cert": "c"}}, "admin.tls.key: is missing"),

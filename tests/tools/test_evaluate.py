@@ -137,7 +137,7 @@ def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
         (["--propensity", "propensty"], "did you mean propensity?"),
         (["--target", "other"], "name the right one with --target"),
         (["--target", "1.5"], "is not a probability"),
-        (["--model", "score"], "name two"),
+        (["--model", "score"], "needs two comma-separated columns"),
         (
             ["--reward", "greedy_score", "--target", "item", "--propensity", "position"],
             "fewer than two requests",

@@ -143,10 +143,10 @@ class Client:
     def discard(
         self, request: Prediction | str, item: object = None, *, event_ts_us: int | None = None
     ) -> None:
-        """Report that a response, or one item of it, was not shown, so that it yields no example.
+        """Report that a response, or one of its items, was never shown, so that it is not trained on.
 
-        Call it within the shortest window of the job. Responses that predict() and recommend() did not return need
-        no report. The arguments and errors are those of feedback().
+        Call this before the job's shortest label window ends. Requests that failed need no report. The
+        arguments and errors are the same as for feedback().
         """
         self.feedback(request, item, UNUSED, event_ts_us=event_ts_us)
 

@@ -47,7 +47,7 @@ class Loop(Client):
         on_batch: BatchObserver | None = None,
         say: Callable[[str], None] | None = None,
     ) -> None:
-        """Start the job. `given` supplies its events. See LocalRun for the callbacks and errors."""
+        """Start training and serving in background threads. If set, `given` supplies the input events."""
         clock = SystemClock()
         self._given = given
         self._stop = threading.Event()

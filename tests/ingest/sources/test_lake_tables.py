@@ -174,7 +174,9 @@ def test_a_table_is_not_followed(tmp_path: Path) -> None:
     delta.write_deltalake(str(tmp_path), CLICKS)
     source = {"format": "parquet", "path": str(tmp_path), "follow": True}
     job = parse_job(job_text(source=source, label={"column": "at"}), file="job.yaml")
-    with pytest.raises(JobFileError, match=r"source\.follow: a table is read as it is"):
+    with pytest.raises(
+        JobFileError, match=r"source\.follow: a Delta or Iceberg table is read as it is"
+    ):
         resolve(job)
 
 

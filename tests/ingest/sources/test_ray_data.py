@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import Source
 
-pytest.importorskip("pandas", reason="needs trilith[data]")
+pytest.importorskip("pandas", reason="needs the 'data' extra")
 # By file: rows, and rows of a group. Groups below, at and above what the reader cuts them into.
 FILES = {"a.parquet": (1_000, 100), "b.parquet": (150_000, 70_000), "c.parquet": (1, 10)}
 

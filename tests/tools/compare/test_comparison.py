@@ -126,7 +126,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
             "source.records: changes the stream, which all compared models share",
         ),
         ("serve.listen=a,b", "serve.listen: does not affect the model; vary a key under"),
-        ("features[shop].ttl=1d,2d", "features: has no item shop; allowed: user, item"),
+        ("features[shop].ttl=1d,2d", "features: this list has no item shop; allowed: user, item"),
         ("job.name=1,2", "job.name: does not affect the model"),
         ("model.kind=logistic,fm", "--vary 'model={kind: …},{kind: …}'"),
     ],
