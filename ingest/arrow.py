@@ -1,4 +1,4 @@
-"""Arrow operations whose published types are wrong or missing, with correct types."""
+"""Typed wrappers for PyArrow operations whose own type stubs are wrong or missing."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ class LogInUseError(SinkError):
 
 
 class LogWriteError(SinkError):
-    """The operating system failed to store records. The log gets none of them, or all after a retry."""
+    """Writing records to the log's files failed. The append is atomic: it is stored whole or not at all."""
 
     def __init__(self, folder: str, error: OSError) -> None:
         self.folder = folder
@@ -146,7 +146,7 @@ class RecordsGoneError(WorkerError):
 
 
 class BrokenPartitionsError(SourceError):
-    """Two or more partitions could not be read to their end. `reasons` holds the error messages."""
+    """Two or more partitions of a source could not be read to the end. `reasons` holds each error message."""
 
     def __init__(self, errors: Sequence[SourceError]) -> None:
         first = errors[0]

@@ -48,9 +48,11 @@ class EventsClient:
         clock: Clock | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
+        """Create a client for an events service.
+
+        target: The service's host:port, or an EventsAddress, which has its own token and TLS settings.
         token, tls: A token or token file, and TLS settings. Raises SpecError for unusable files.
-        new_id: Returns unique producer names.
+        new_id: A function that returns a unique producer name.
         """
         self._settings = settings or SenderSettings()
         self._clock = clock or SystemClock()
@@ -137,7 +139,7 @@ class EventsClient:
 
 
 def _timed(record: dict[str, Any], now_us: int) -> dict[str, Any]:
-    """Give a record without an event time the current time, because its delivery may be delayed."""
+    """Set a missing event time to the current time now, since the record may reach the service much later."""
     if record.get(EVENT_TIME) in (None, ""):
         record[EVENT_TIME] = now_us
     return record

@@ -1,4 +1,4 @@
-"""The HTTP endpoints for events, which relay JSON to the events service and return its gRPC errors."""
+"""The HTTP endpoints for sending events. They forward JSON requests to the gRPC events service."""
 
 import json
 import math
@@ -174,7 +174,7 @@ def events_over_http(
 
 
 def _why_barred(section: EventsServiceSection, host: str, tls: Tls | None) -> str | None:
-    """Return why this port is less protected than the events service, or None if it is not."""
+    """Return the reason to reject events on this HTTP port, if it is less secure than the events service."""
     if not section.tokens and not is_loopback(host):
         return "other machines can reach this port and could poison the model with events; add events.tokens"
     if section.tls is not None and (tls is None or section.tls.ca not in (None, tls.ca)):
@@ -200,7 +200,7 @@ def _request(call: HttpCall, stream: str, lines: bytes) -> pb.AppendRequest:
 
 
 def _feedback_lines(body: bytes, now_us: int) -> bytes:
-    """Convert feedback to JSON lines, timestamped now so that a delayed append cannot miss its window."""
+    """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
     said = decoded_json(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
     for one in several:
@@ -220,7 +220,7 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
 
 
 def _record_lines(body: bytes) -> bytes:
-    """Convert an array or an object, over any number of lines, to one record a line. Any other body is left as it is."""
+    """Convert a JSON array or a single JSON object to JSON lines. Return any other body unchanged."""
     with decoding(body):
         check_containers(body)
         if body.lstrip().startswith(b"["):
@@ -236,7 +236,7 @@ def _record_lines(body: bytes) -> bytes:
 
 
 def _elements(array: bytes) -> list[bytes]:
-    """Split a JSON array of objects. Raises as base.rpc.json_bodies.parse does."""
+    """Split a JSON array of objects into one JSON document per object. Raises an error for invalid JSON."""
     try:
         _OBJECTS.decode(array)  # stops at the first other value, of which there may be millions
     except msgspec.ValidationError:

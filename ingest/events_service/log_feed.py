@@ -26,7 +26,7 @@ _MOST_WAITING = 16
 
 
 class Received(NamedTuple):
-    """The records that start at an offset, or the number of records lost there."""
+    """A batch of records received from a log, starting at `offset`, or a gap of `lost` deleted records."""
 
     offset: int
     records: pa.RecordBatch | None
@@ -39,7 +39,7 @@ class Received(NamedTuple):
 
 
 class ReadCall(Protocol):
-    """An authenticated Events.Read method."""
+    """The type of a function that calls the gRPC method Events.Read with credentials."""
 
     def __call__(self, request: pb.ReadRequest, timeout: float) -> Any:
         """Start the call and return a cancelable iterator of responses."""
@@ -53,7 +53,9 @@ class LogFeed:
     """
 
     def __init__(self, read: ReadCall, begin: pb.ReadRequest, changed: threading.Condition) -> None:
-        """changed: Notified of every change. Several feeds may share this condition."""
+        """Start the receiver thread. `changed` is notified when its state changes, and may be shared by
+        feeds.
+        """
         self._read = read
         self._begin = begin
         self._changed = changed
@@ -78,12 +80,12 @@ class LogFeed:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether all records that the service had were taken."""
+        """Whether take() has returned every record that the service currently has."""
         return self._is_at_end and not self._received
 
     @property
     def has_responded(self) -> bool:
-        """Whether the service reported the end of the log and has been reachable since."""
+        """Whether the service has confirmed that the reader is at the end of the log, and is still reachable."""
         return self._is_at_end and not self._is_away
 
     def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[Received]:

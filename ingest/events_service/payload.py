@@ -65,7 +65,7 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
 
 
 def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
-    """Convert objects to a batch with one column per distinct member. Raises RecordsError."""
+    """Convert dicts to a record batch with one column per distinct key. Raises RecordsError."""
     try:
         members = all_members(objects)
         names = dict.fromkeys(members)
@@ -81,7 +81,9 @@ def columns_of(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
             {name: _column(name, values) for name, values in objects_as_columns(objects, names)}
         )
     except RecursionError as error:
-        raise RecordsError("a record is nested too deeply") from error
+        raise RecordsError(
+            "a record is nested too deeply to decode; flatten its lists and objects"
+        ) from error
 
 
 def _check_count(objects: int) -> None:

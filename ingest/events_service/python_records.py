@@ -28,7 +28,7 @@ def plain_record(record: Any) -> dict[str, Any]:
             f"a record must be a mapping such as {{'user': 7}}; found {type(record).__name__}"
         )
     if not record:
-        raise RecordsError("a record has no fields")
+        raise RecordsError("a record has no fields; send a mapping with at least one field")
     found = {}
     for name, value in record.items():
         try:
@@ -57,7 +57,7 @@ def _plain(value: object) -> Any:
             return [_plain(inner) for inner in value]
         case date() | Decimal() | UUID() | bytes():
             return text_of(value)
-    raise TypeError("unsupported type")
+    raise TypeError("this type is not supported in a record")
 
 
 def _microseconds(value: datetime) -> int:

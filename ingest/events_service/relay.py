@@ -91,7 +91,7 @@ class EventsRelay:
     def __init__(
         self, section: EventsServiceSection, clock: Clock, target: str | None = None
     ) -> None:
-        """target: The service's host:port. Defaults to the address in the folder, then events.listen."""
+        """Create the relay. `target` defaults to the address published by the service, then to events.listen."""
         self._section = section
         self._clock = clock
         self._target = target
@@ -123,9 +123,9 @@ class EventsRelay:
             self._producers.append((producer, sequence + 1))
 
     def append_records(self, stream: str, records: pa.RecordBatch) -> None:
-        """Append the job's own records and return once they are durable. Raises as append() does.
+        """Append records that the job itself produced, such as impressions, and wait until they are durable.
 
-        They are not screened, because no sender could correct them. The joiner counts unusable ones.
+        The service does not validate these records; the joiner counts unusable ones. Raises RelayError.
         """
         for part in in_parts(records, _MOST_BYTES):
             request = pb.AppendRequest(

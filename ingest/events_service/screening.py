@@ -1,4 +1,4 @@
-"""Find the records of an append that the job can never train on (ADR 0080)."""
+"""Validation of appended records, which finds those that the job could never train on (ADR 0080)."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ _IF_INTENDED = "if another program reads this stream, add it to events.other_str
 
 
 class UnusableRecords(NamedTuple):
-    """The records of an append that are unusable for the same reason.
+    """A group of appended records that are unusable for the same reason.
 
-    `rows` is a mask, and `reason` describes the first record. If `is_quarantined`, the job counts them.
+    rows: A boolean mask that selects the records. `reason` describes the first of them.
+    is_quarantined: Whether training would skip and count these records if they were stored.
     """
 
     rows: Bool
@@ -53,9 +54,9 @@ class UnusableRecords(NamedTuple):
 
 
 def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folder: Path) -> str:
-    """Check that the job reads a stream, and return a warning if it does not.
+    """Return a warning if the job does not read `stream`, or else an empty string.
 
-    Raises RecordsError if the records are evidently meant for a stream that the job reads.
+    Raises RecordsError if the records appear to be sent to the wrong stream, such as a misspelled one.
     """
     if stream in rules.read or stream in rules.other_streams:
         return ""
@@ -76,7 +77,7 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
 
 
 def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
-    """Return the job's stream that has a similar name, or records with these fields."""
+    """Guess which of the job's streams the sender meant, from a similar name or from the records' fields."""
     known = {folded(name): name for name in rules.read}
     similar = difflib.get_close_matches(folded(stream), known, 1, _SIMILAR)
     if similar:
@@ -92,7 +93,7 @@ def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> s
 def unusable_records(
     stream: str, records: pa.RecordBatch, rules: StreamRules | None, now_us: int
 ) -> list[UnusableRecords]:
-    """Find the records that cannot be used. rules: None if the service belongs to no job."""
+    """Find the records that the job cannot train on, grouped by reason. `rules` is None without a job."""
     source, join = (None, None) if rules is None else (rules.source, rules.join)
     if join is not None and stream == join.actions:
         found = _of_actions(records, join, now_us)
@@ -165,7 +166,7 @@ def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Un
 def _of_joined(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, joined: Bool
 ) -> Iterator[UnusableRecords]:
-    """Check the keys and times of impressions or actions. joined: bool[n], the records that the joiner uses."""
+    """Check the request IDs and event times of the impressions or actions selected by the mask `joined`."""
     yield from _wrong_units(records)
     found = [*_misspelled(records, (REQUEST, ITEM, TIME))]
     reason = f"{REQUEST} is missing, and the joiner needs it; found the fields {_fields(records)}"
@@ -263,7 +264,7 @@ def _is_action(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
 
 
 def _first(records: pa.RecordBatch, name: str, rows: Bool) -> str:
-    """Format the value of the first of some records, for a message."""
+    """Format field `name` of the first record selected by the mask `rows`, for an error message."""
     return shown(records[name][int(rows.argmax())]) if rows.any() else ""
 
 

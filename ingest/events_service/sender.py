@@ -53,7 +53,7 @@ class SenderSettings:
 
 
 class _Failure(NamedTuple):
-    """Why a request was abandoned. If `is_rejection`, the service certainly stored none of it."""
+    """The reason why a request was abandoned. If `is_rejection`, none of its records were stored."""
 
     reason: str
     is_rejection: bool = False
@@ -74,7 +74,7 @@ class Sender:
         clock: Clock,
         new_id: Callable[[], str],
     ) -> None:
-        """new_id: Returns unique producer names."""
+        """Start the sender thread. `new_id` returns a unique producer name on each call."""
         self._stream = stream
         self._send = send
         self._settings = settings
@@ -149,9 +149,9 @@ class Sender:
                 self._changed.notify_all()
 
     def _next_items(self) -> list[Item]:
-        """Dequeue the items of one request: either records, or batches with the same columns.
+        """Dequeue as many compatible items as fit in one request.
 
-        Every request takes milliseconds, so sending small batches one by one would fall behind permanently.
+        Merging small batches matters for throughput, because every request takes milliseconds.
         """
         items = [self._waiting.popleft()] if self._waiting else []
         count, size_bytes = sum(map(_count, items)), sum(map(_bytes, items))

@@ -1,4 +1,4 @@
-"""A source that reads a stream through an events service: the remote form of LogSource."""
+"""A source that reads an event log stream over gRPC from an events service, instead of from local files."""
 
 from __future__ import annotations
 

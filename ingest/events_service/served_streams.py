@@ -25,7 +25,7 @@ _MOST_BYTES = 4 << 20
 
 
 class ServedStreams:
-    """A reader of the durable records in a folder of streams, from any writer. Thread-safe."""
+    """A reader that serves the records in a folder of streams to gRPC clients. Thread-safe."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -84,7 +84,7 @@ class ServedStreams:
                     return
 
     def keep(self, request: pb.KeepRequest) -> None:
-        """Retain records for a consumer. Raises StreamNameError, SourceError, SinkError or OSError."""
+        """Save a consumer's offsets, so that retention keeps the records that it has not read yet."""
         for log in self._source(request.stream).logs():
             if log.identity in request.offsets:
                 commit_offset(log.folder, request.consumer, request.offsets[log.identity])

@@ -71,9 +71,11 @@ class EventsService(pb_grpc.EventsServicer):
         rules: StreamRules | None = None,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
-        """most_bytes: The limit on bytes in flight. A single request is always admitted.
+        """Create the handlers.
+
+        most_bytes: The limit on the total size of requests in flight. A single request is always admitted.
         most_readers: The limit on concurrent Read calls.
-        new_id: Returns incident IDs for logged errors.
+        new_id: A function that returns incident IDs for logged errors.
         """
         self._rules = rules
         self._unread: set[str] = set()

@@ -47,9 +47,9 @@ class JoinRules:
 
 @dataclass(frozen=True, slots=True)
 class Unjoined:
-    """A feedback stream that the job does not join.
+    """A feedback stream for which this job has no joiner.
 
-    It is rejected until another job's joiner has created the subfolder `joiner_state` in the same folder.
+    Appends to it are rejected, unless another job's joiner keeps its state in the subfolder `joiner_state`.
     """
 
     stream: str
@@ -59,10 +59,10 @@ class Unjoined:
 
 @dataclass(frozen=True, slots=True)
 class StreamRules:
-    """The rules of all streams of one job.
+    """The validation rules for all streams of one job.
 
-    other_streams: streams that other programs read.
-    misplaced: for each stream that the job reads from somewhere else than this service, the reason and the fix.
+    other_streams: Streams that other programs read.
+    misplaced: The error message for each stream that the job reads from elsewhere, such as from Kafka.
     """
 
     source: SourceRules | None = None

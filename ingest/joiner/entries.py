@@ -1,7 +1,7 @@
-"""The joiner's in-memory table, with each key's impression, actions and due time.
+"""The joiner's in-memory table, with one entry for each pair of request and item.
 
-An entry is created by its impression or its first action. Ended entries stay until space is needed, and then
-all entries are renumbered.
+An entry holds an impression, its actions, and its due time: the event time at which it is next processed.
+Finished entries stay until space is needed, and then all entries are renumbered.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _FEWEST = 1 << 14
 
 
 class ChosenActions(NamedTuple):
-    """The action selected for each of n impressions and k labels, [n, k]. A delay of -1 means none."""
+    """The action that determines each of k labels for n impressions, as [n, k] arrays. Delay -1 means none."""
 
     values: F64
     delays_us: I64
@@ -48,7 +48,7 @@ class ChosenActions(NamedTuple):
 
 
 class JoinEntries:
-    """The join table, as parallel arrays with one row per entry. Not thread-safe.
+    """The table of impressions and actions being joined, stored as parallel arrays. Not thread-safe.
 
     shown_us, segments, places: The impression's event time (or NOT_SHOWN) and where its columns are stored.
     phase: WAITING for its example, WRITTEN and open to corrections, or ENDED.
@@ -81,7 +81,7 @@ class JoinEntries:
             self._make_room(n)
 
     def find(self, keys: U64) -> I32:
-        """Return the entries for keys, uint64[n, 2], creating any that are missing. See reserve()."""
+        """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
         found = np.empty(len(keys), np.int32)
         begin = self.used
@@ -100,11 +100,11 @@ class JoinEntries:
         link(self._heads, self._actions.following, self._actions.owners, begin, self.actions)
 
     def set_due(self, entries: I32, times_us: I64) -> None:
-        """Set each entry's due time, replacing any earlier one."""
+        """Set the event time at which each entry is next processed, replacing the previous value."""
         set_due(self.due_us, self._bounds_us, entries, times_us)
 
     def reach_us(self, until_us: int, most: int) -> int:
-        """Return the time by which about `most` entries are due, capped at `until_us`."""
+        """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
         if count_due(self.due_us, self._bounds_us, self.used, until_us) <= most:
             return until_us
         return int(np.partition(self.due_us[: self.used], most)[most])
@@ -197,7 +197,7 @@ class _Actions:
         return begin
 
     def renumber(self, number: I32) -> None:
-        """Renumber the owning entries, and drop the actions of entries numbered -1."""
+        """Update each action's entry index to `number[index]`, and drop the actions whose new index is -1."""
         owners = number[self.owners[: self.used]]
         kept = np.flatnonzero(owners >= 0)
         self.owners[: self.used] = owners

@@ -1,4 +1,4 @@
-"""Construction of training examples from impressions and labels, ordered by due time."""
+"""Construction of training examples from impressions and their labels."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ def examples_of(
 def counters_of(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: ChosenActions, at_us: I64, *, shown: bool
 ) -> DueExamples:
-    """Build count-only records, which update statistics but are not trained on.
+    """Build records that update count features but are not trained on, with event times `at_us`.
 
-    They record impressions if `shown`, and otherwise the new actions in `chosen`, at the times `at_us`.
+    The records count impressions if `shown` is True, and otherwise the actions in `chosen`.
     """
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
     reported = np.ones(chosen.delays_us.shape, np.bool_)
@@ -69,14 +69,14 @@ def counters_of(
 
 
 class DueExamples(NamedTuple):
-    """Examples with their due times, int64[n], which ascend except for corrections."""
+    """Training examples, with the event time at which each should be written (int64[n])."""
 
     rows: pa.RecordBatch
     at_us: I64
 
 
 def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
-    """Merge examples in order of due time. Return None if there are none."""
+    """Merge batches of examples into one, sorted by the time each is due. Return None if there are none."""
     if not found:
         return None
     rows = concatenated([each.rows for each in found])

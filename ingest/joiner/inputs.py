@@ -1,8 +1,7 @@
 """The joiner's input: several streams read in event-time order, with a watermark.
 
-Progress comes from the streams, not from a clock, so a paused process never mistakes unread records for
-absent ones. An idle partition vouches only for the event time that had been read when it was polled. Only
-time during which it was polled continuously counts as idle time.
+The watermark follows the event times that were read, not the wall clock, so pausing the process cannot make
+it skip unread records. A partition counts as idle only while it is polled continuously and returns nothing.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ _AGAIN_S = 10.0
 
 @runtime_checkable
 class SharedSource(Protocol):
-    """A source that knows which of its records belong to this joiner.
+    """A source whose records are divided among several joiners, and which can select this joiner's share.
 
-    has_new_partitions: whether partitions() must be called before the watermark advances.
+    has_new_partitions: Whether partitions() must be called before the watermark advances.
     """
 
     has_new_partitions: bool
@@ -69,10 +68,10 @@ class _Poll(NamedTuple):
 
 @dataclass(slots=True)
 class _Pause:
-    """A period in which a partition did not respond, so records may arrive up to `length_us` late.
+    """A period in which a partition did not respond. Its records may arrive up to `length_us` late.
 
     past_us: An event time after the pause.
-    until_s: The listening time by which delayed records have arrived. None until the backlog is read.
+    until_s: The value of `listened_s` by which delayed records have arrived. None until the backlog is read.
     """
 
     length_us: int
@@ -84,8 +83,9 @@ class _Pause:
 class _Partition:
     """The read state of one partition.
 
-    newest_us, vouched_us: The latest trusted event time read, and the time vouched for by the last idle poll.
-    listened_s, quiet_from_s: The listening time, which excludes pauses, and its value when idling began.
+    newest_us: The latest trusted event time read from this partition.
+    vouched_us: The latest event time read from any partition before this partition's last empty poll.
+    listened_s, quiet_from_s: Seconds spent polling, excluding pauses, and that value when it became idle.
     """
 
     stream: str
@@ -158,9 +158,11 @@ class JoinInputs:
         max_ahead_us: int,
         away_us: int = 0,
     ) -> None:
-        """positions, newest_us: The start positions by stream, and the latest event time before them.
+        """Start reading the streams.
+
+        positions, newest_us: The start offsets by stream, and the latest event time read before them.
         max_ahead_us: How far a valid event time may be ahead of the append time, or else of the read time.
-        away_us: How long the streams went unread before this start.
+        away_us: How long the joiner was down before this start.
         """
         self._sources = sources
         self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
@@ -191,12 +193,12 @@ class JoinInputs:
 
     @property
     def latest_us(self) -> int:
-        """The latest event time that is currently valid."""
+        """The latest acceptable event time: the current time plus the allowed clock skew."""
         return self._clock.now_us() + self._max_ahead_us
 
     @property
     def held_back_s(self) -> float:
-        """The largest delay that pauses add to any partition's watermark, in seconds."""
+        """The number of seconds by which the watermark is currently delayed because of recent pauses."""
         held = (sum(pause.length_us for pause in one.pauses) for one in self._partitions.values())
         return max(held, default=0) / 1e6
 

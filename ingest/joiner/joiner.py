@@ -57,9 +57,9 @@ _KEEPS = {"occurred": FIRST, "first": FIRST, "last": LAST, "largest": LARGEST}
 class Joined:
     """The result of one joiner step.
 
-    examples: Impressions with their labels, in due order, because a run of corrections would bias training.
-    rows: The columns of the impressions in `shown`.
-    gone: The segments that are no longer needed.
+    examples: Labeled impressions in time order. Grouping the corrections together would bias training.
+    shown, rows, acted: The new impressions, their columns, and the new actions, which must be saved.
+    gone: The numbers of the storage segments that are no longer needed.
     """
 
     examples: pa.RecordBatch | None
@@ -70,12 +70,12 @@ class Joined:
 
 
 class Joiner:
-    """A join of impressions with actions, for one part of the requests. Not thread-safe."""
+    """A streaming join of impressions with user actions, which yields training examples. Not thread-safe."""
 
     def __init__(
         self, spec: JoinSpec, segments: Segments | None = None, *, part: int = 0, parts: int = 1
     ) -> None:
-        """`segments` stores the waiting impressions. `part` is this joiner's index among `parts`."""
+        """Create joiner number `part` of `parts`, which split the requests. `segments` stores impressions."""
         self.spec = spec
         self.counts = JoinCounts()
         self.watermark_us = BEFORE_ALL
@@ -130,7 +130,8 @@ class Joiner:
         return Joined(in_order(examples), shown, rows, acted, self.segments.take_gone())
 
     def restore_shown(self, shown: NewImpressions, written: Bool, ended: Bool) -> None:
-        """Restore one whole segment of impressions. Call this after setting the watermark, before all else.
+        """Restore one saved segment of impressions. Set the watermark first, and restore the actions
+        afterwards.
 
         written, ended: Masks of the impressions whose example was written, and of those that are finished.
         """
@@ -173,7 +174,7 @@ class Joiner:
 
     @property
     def oldest_us(self) -> int:
-        """The event time up to which impressions have been forgotten."""
+        """The event time before which impressions are no longer remembered for duplicate detection."""
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
     def _show(
@@ -217,7 +218,7 @@ class Joiner:
         return first
 
     def _place(self, entries: I32, shown: NewImpressions, begin: int) -> None:
-        """Schedule entries whose impressions are stored in their segment from row `begin`."""
+        """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
         table.shown_us[entries] = shown.shown_us
         table.segments[entries] = shown.segment
@@ -255,7 +256,9 @@ class Joiner:
         return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
 
     def _take_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
-        """Record the reports of unused responses, and return them with `acted`, to be saved."""
+        """Process clients' reports that a response was not shown. Return `acted` plus these reports, for
+        saving.
+        """
         found = unused_in(records, self._latest_us)
         if found is None:
             return acted
@@ -272,14 +275,14 @@ class Joiner:
         return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
 
     def _own_usable(self, found: NewActions, usable: Bool) -> NewActions:
-        """Count the actions of this part, and return its usable ones."""
+        """Update the action counters, and return the usable actions that belong to this joiner."""
         own = in_part(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
 
     def _counter(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
-        """Return count-only records for new impressions and for the new actions of `touched` entries."""
+        """Build the records that update count features, for new impressions and new actions."""
         table, counters = self._entries, []
         is_used = ~self._is_unused(new)
         if rows is not None and is_used.any():
@@ -342,7 +345,7 @@ class Joiner:
         return examples, written
 
     def _without_unused(self, entries: I32) -> I32:
-        """Discard the due impressions of unused responses, and return the others."""
+        """Discard the impressions that the client reported as not shown, and return the remaining entries."""
         is_unused = self._is_unused(entries)
         if discarded := int(np.count_nonzero(is_unused)):
             self.counts.discarded += discarded

@@ -1,7 +1,7 @@
 """The 128-bit keys that match actions to impressions.
 
 Request IDs are hashed with XXH3, so the chance of any collision among 10^12 requests is below 10^-14. Items
-are compared by their feature identity (model.fids), so a clicked "12" matches a shown 12.
+are compared by feature ID, so a click on the string "12" matches an impression of the integer 12.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ _SPREAD = np.uint64(0x9E3779B97F4A7C15)
 
 
 def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
-    """Return each record's key, uint64[n, 2], and whether it has a request ID, bool[n].
+    """Return each record's join key (uint64[n, 2]) and a mask of the records that have a request ID.
 
-    A record without an item refers to the whole request. The key's second half depends only on the request.
+    The key's first half depends on the request ID and the item, if any. The second depends only on the
+    request ID.
     """
     keys, has_request = hashes_of(records, REQUEST)
     if ITEM in records.schema.names and records.num_rows:
@@ -50,6 +51,6 @@ def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
 
 
 def in_part(keys: U64, part: int, parts: int) -> Bool:
-    """Return a mask of the keys that belong to one joiner. All items of a request share a joiner."""
+    """Return a mask of the keys assigned to joiner `part` of `parts`. Keys are assigned by request ID."""
     own: Bool = keys[:, 1] % np.uint64(parts) == np.uint64(part)
     return own

@@ -24,9 +24,10 @@ _THREADS = 16
 
 
 def partitions_of(examples: pa.RecordBatch, partitions: int, column: str) -> I64:
-    """Return the partition of each example, int64[n], by a hash of `column`, or of the request ID if that has no value.
+    """Choose each example's output partition by hashing `column`, or the request ID if `column` is empty.
 
-    The result must never change between releases: a restart splits the last commit's examples again.
+    The hash must never change between releases, because a restart repeats the last append with the same
+    split.
     """
     hashes, has_value = hashes_of(examples, column)
     if not has_value.all():
@@ -36,7 +37,7 @@ def partitions_of(examples: pa.RecordBatch, partitions: int, column: str) -> I64
 
 
 class Outputs:
-    """Append examples to several sinks, exactly once. Not thread-safe."""
+    """A writer that distributes examples over several sinks, exactly once. Not thread-safe."""
 
     def __init__(self, sinks: Sequence[EventSink]) -> None:
         self._sinks = sinks
@@ -51,10 +52,10 @@ class Outputs:
         return max(sink.last_sequence for sink in self._sinks)
 
     def append(self, examples: pa.RecordBatch, sequence: int, partitions: int, column: str) -> None:
-        """Split examples over the first `partitions` sinks, in order, and return once all are durable.
+        """Distribute examples over the first `partitions` sinks, and wait until all are durable.
 
-        After a SinkError or a crash, only some sinks may have their share. Repeat the call with the same
-        arguments: these sinks ignore the sequence.
+        After a SinkError or a crash, repeat the call with the same arguments. Sinks that already stored their
+        share recognize the sequence number and ignore the repeat.
         """
         if partitions == 1:
             self._sinks[0].append(examples, sequence)

@@ -86,7 +86,7 @@ class JoinPlan:
 
 
 def run_joiner(plan: JoinPlan, stop: threading.Event, clock: Clock | None = None) -> JoinCounts:
-    """Join until `stop` is set or both streams have ended. Raises as JoinerProcess does."""
+    """Run a joiner until `stop` is set or both input streams have ended, and return its counts."""
     with JoinerProcess(plan, clock) as process:
         return process.run(stop)
 
@@ -99,7 +99,7 @@ class JoinerProcess:
     """A joiner that resumes from its state folder. Use it as a context manager, from one thread."""
 
     def __init__(self, plan: JoinPlan, clock: Clock | None = None) -> None:
-        """Raises JoinStoreError if the folder is in use, or is older than the examples already written."""
+        """Open the state folder and resume from it. Raises JoinStoreError if it is in use or out of date."""
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
         self._store = JoinStore(plan.folder)
@@ -236,7 +236,7 @@ class JoinerProcess:
         self._store.close()
 
     def _away_us(self) -> int:
-        """Return the time since the last commit, plus any watermark delay that was pending then."""
+        """Return how long the joiner was down, plus any watermark delay left over from before it stopped."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
@@ -293,7 +293,7 @@ def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, part
 
 
 def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> NewActions:
-    """Map actions to their labels' current numbers, and drop the actions of removed labels."""
+    """Update the label indices of saved actions to match `spec`, and drop the actions of removed labels."""
     names = [label.name for label in spec.labels]
     if names == [*labels]:
         return actions
@@ -305,7 +305,7 @@ def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> N
 
 
 def with_era(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
-    """Return the state with a new era from `segment` on, if the windows or labels have changed."""
+    """Record in the state that new join settings apply from `segment` on, if the windows or labels changed."""
     labels = tuple(label.name for label in spec.labels)
     new = Era(spec.write_us, spec.close_us, labels, state.watermark_us)
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:

@@ -1,4 +1,4 @@
-"""Keep event times that are ahead of their stream from moving the joiner's watermark (ADR 0078)."""
+"""Outlier detection for event times, so that a wrong future time cannot advance the watermark (ADR 0078)."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ _KEPT = 1_024
 
 
 class RecentTimes:
-    """The last event times of one partition. A record with a doubtful time is still joined."""
+    """The recent event times of one partition, used to detect outliers. Outlier records are still joined."""
 
     def __init__(self) -> None:
         self.records = 0
         self._times: I64 = np.empty(0, np.int64)
 
     def newest(self, times: I64, reached_us: int | None, now_us: int) -> int:
-        """Add the partition's next event times, and return the latest trusted one, or BEFORE_ALL.
+        """Add the partition's next event times. Return the latest that is not an outlier, or BEFORE_ALL.
 
-        reached_us: The latest trusted time of all partitions, if reliable. It replaces missing neighbors.
+        reached_us: The latest trusted time of all partitions, if known. It is the reference if history is
+            short.
         """
         if not len(times):
             return BEFORE_ALL

@@ -52,7 +52,7 @@ class JoinCounts:
 
     @property
     def waiting(self) -> int:
-        """The number of impressions whose outcome is still open."""
+        """The number of impressions that have been neither written as examples nor dropped yet."""
         ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
         return self.impressions - ended - self.discarded
 
@@ -66,7 +66,7 @@ class NewImpressions(NamedTuple):
 
 
 class NewActions(NamedTuple):
-    """Actions that may count, with their keys (uint64[n, 2]), label numbers, values and event times."""
+    """New actions that match a label, with their keys (uint64[n, 2]), label indices, values and event times."""
 
     keys: U64
     labels: U8
@@ -111,7 +111,7 @@ def actions_for(
 
 
 def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
-    """Return the reports of unused responses among actions, and bool[n], which are valid; None if there are none."""
+    """Extract the actions that report a response as not shown, with a mask of the valid ones, or return None."""
     if ACTION not in records.schema.names:
         return None
     rows = np.flatnonzero(_equal(texts(records[ACTION])[0], UNUSED))

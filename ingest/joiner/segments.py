@@ -27,7 +27,7 @@ SEGMENT_BYTES = 16 << 20
 
 @dataclass(slots=True)
 class _Segment:
-    """`parts` is empty while the segment is evicted. `waiting` counts the rows still needed."""
+    """A group of stored impression rows. `parts` is empty while evicted; `waiting` counts rows still needed."""
 
     parts: list[pa.RecordBatch] = field(default_factory=list)
     rows: int = 0
@@ -39,7 +39,7 @@ class Segments:
     """Impression rows, addressed by segment number and row index. Not thread-safe."""
 
     def __init__(self, load: Callable[[int], pa.RecordBatch] | None = None) -> None:
-        """load: Loads a whole evicted segment."""
+        """Create an empty store. `load` reads an evicted segment back from disk, given its number."""
         self._load = load
         self._segments: dict[int, _Segment] = {}
         self._gone: list[int] = []
@@ -92,7 +92,7 @@ class Segments:
         return taken.take(arrow_array(back))
 
     def release(self, segments: I32) -> None:
-        """Release one row for each segment number in `segments`."""
+        """Mark rows as no longer needed, given each row's segment number. Unneeded segments are dropped."""
         numbers, counts = np.unique(segments, return_counts=True)
         for number, count in zip(numbers.tolist(), counts.tolist(), strict=True):
             self._segments[number].waiting -= count

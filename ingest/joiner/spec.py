@@ -100,7 +100,9 @@ class JoinSpec:
 
     @property
     def close_us(self) -> int:
-        """The time after an impression at which its last output is written."""
+        """The number of microseconds after an impression by which its example and all corrections are
+        written.
+        """
         return self.longest_us if self.policy != "drop" else self.first_us or 0
 
     @property

@@ -1,4 +1,4 @@
-"""A joiner's status and stall detection, for observers that cannot see its streams."""
+"""Status reporting and stall detection for a running joiner."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class JoinStatus:
 class JoinWatch:
     """A stall detector that the joiner's thread updates between steps and other threads read.
 
-    The watermark may stall while a partition is awaited, and after a pause for the length of the pause.
+    A joiner is stalled if one step takes too long, or if its watermark stops while impressions wait.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -38,12 +38,14 @@ class JoinWatch:
         self._stepped_s = self._held_back_s = 0.0
 
     def begin(self, timeout_s: float) -> None:
-        """Record that joining has started. `timeout_s` is how long the watermark may stall."""
+        """Record that joining has started. A watermark that is unchanged for `timeout_s` is a stall."""
         self._fault, self._timeout_s = "", timeout_s
         self._moved_s = self._stepped_s = self._clock.monotonic_s()
 
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
-        """Record a completed step. For `held_back_s`, see Inputs."""
+        """Record a completed joiner step. `held_back_s` is an expected watermark delay that extends the
+        timeout.
+        """
         self._held_back_s = held_back_s
         self._counts, self._stepped_s = counts, self._clock.monotonic_s()
         if watermark_us != self._watermark_us or not counts.waiting:

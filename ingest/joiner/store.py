@@ -68,17 +68,17 @@ class Era:
     end: int | None = None
 
     def covers(self, segment: int) -> bool:
-        """Return whether a segment was created before this era ended."""
+        """Return whether a segment was created before these join settings were replaced."""
         return self.end is None or segment < self.end
 
     def written(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions whose example was written in this era."""
+        """Return a mask of the impressions whose example was written while these join settings applied."""
         if self.write_us is None:
             return np.ones(len(shown_us), np.bool_)
         return shown_us + self.write_us <= self.watermark_us
 
     def ended(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions that had ended by the end of this era."""
+        """Return a mask of the impressions that were finished before these join settings were replaced."""
         return shown_us + self.close_us <= self.watermark_us
 
 
@@ -127,7 +127,7 @@ class JoinState:
 
 
 class SavedSegment(NamedTuple):
-    """A saved segment's impression keys, in order, and the actions that arrived while it was open."""
+    """A segment loaded from disk: its impressions, and the actions that arrived while it was being filled."""
 
     number: int
     shown: NewImpressions
@@ -135,7 +135,7 @@ class SavedSegment(NamedTuple):
 
 
 class Changes:
-    """The changes that steps have made since the last commit."""
+    """The joiner's state changes and new examples since the last commit."""
 
     def __init__(self) -> None:
         self.shown: list[tuple[NewImpressions, pa.RecordBatch]] = []
@@ -221,13 +221,13 @@ class JoinStore:
         return None if data is None else JoinState.decode(data)
 
     def examples(self) -> pa.RecordBatch | None:
-        """Return the latest examples, unless they are known to be in the sinks."""
+        """Return the examples of the last commit, or None if they are known to have reached the sinks."""
         with self._reading() as transaction:
             data = transaction.get(_EXAMPLES)
         return None if data is None else _decoded(data)
 
     def settle(self) -> None:
-        """Delete the latest examples once they are in the sinks, which may later forget their sequence."""
+        """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
         self._write(lambda transaction: transaction.delete(_EXAMPLES))
 
     def payload(self, segment: int) -> pa.RecordBatch:

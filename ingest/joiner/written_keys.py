@@ -1,7 +1,6 @@
-"""The keys of ended impressions, kept to detect duplicates.
+"""The keys of finished impressions, kept to detect duplicates.
 
-A duplicate has the same event time as the original, so only keys from that time are searched, and only for
-impressions that arrive after their windows have closed.
+A duplicate has the same event time as the original, so a lookup searches only the bucket for that time.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ _PARTS = 8
 
 
 class WrittenKeys:
-    """A set of 8-byte key halves, bucketed by event time. Not thread-safe."""
+    """A set of 64-bit impression keys, grouped by event time so that old keys can expire. Not thread-safe."""
 
     def __init__(self, remember_us: int) -> None:
         self._part_us = max(1, remember_us // _PARTS)

@@ -50,7 +50,7 @@ class AvroDecoder:
     """A Decoder for the messages of one Avro schema."""
 
     def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
-        """members: The top-level fields to convert, or None for all. Raises BadSchemaError."""
+        """Compile the schema. `members` lists the fields to convert (None for all). Raises BadSchemaError."""
         try:
             types = _Types(schema.references, members)
             root = types.of(json.loads(schema.text), "", 0)
@@ -96,7 +96,7 @@ class _Type(NamedTuple):
 
 
 class _Types:
-    """The rewritten types of a schema. A record gets a separate type at each nesting depth."""
+    """A rewriter of Avro types into forms that are safe to decode. It unrolls recursion to a fixed depth."""
 
     def __init__(self, references: Mapping[str, str], members: Collection[str] | None) -> None:
         self._members = members
@@ -187,7 +187,10 @@ class _Types:
         least_bytes = sum(one.least_bytes for one in fields.values())
         values = 1 + sum(one.values for one in fields.values())
         if values > _MOST_VALUES_A_BYTE * (least_bytes + 1):
-            raise BadSchemaError(f"{schema['name']} has {values:,} values in {least_bytes} bytes")
+            raise BadSchemaError(
+                f"Avro record {schema['name']} would expand {least_bytes} bytes to {values:,} values, "
+                "which exceeds the limit"
+            )
         wanted = fields if depth or self._members is None else self._members
         steps = [
             (name, one.convert) for name, one in fields.items() if one.convert and name in wanted

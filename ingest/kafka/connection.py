@@ -71,7 +71,7 @@ def library() -> Any:
         import confluent_kafka
     except ImportError as error:
         raise SourceSpecError(
-            "Kafka needs the confluent-kafka package; install the extra trilith[kafka]"
+            "Kafka support needs the confluent-kafka package; install Trilith with the 'kafka' extra"
         ) from error
     return confluent_kafka
 

@@ -92,9 +92,10 @@ class TopicConsumer:
                 self._drop(partition)
 
     def take(self, partition: int, opened: PartitionRead | None = None) -> list[Message]:
-        """Return the next messages; none if there are no more now, or is_gone(), or no broker responds.
+        """Return a partition's next messages, or an empty list if none are available now.
 
-        opened: return none if this reading was replaced. Raises SourceError if the client cannot continue.
+        opened: The result of open(). If the partition was reopened since, the list is empty.
+        Raises SourceError if the Kafka client has failed.
         """
         with self._lock:
             if opened is not None and opened.is_replaced:

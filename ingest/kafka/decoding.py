@@ -33,7 +33,7 @@ _MANY = 16
 
 
 class UndecodableError(WorkerError):
-    """A message cannot be decoded. The error text is one of a few countable quarantine reasons."""
+    """A Kafka message cannot be decoded. The error text is used as the record's quarantine reason."""
 
 
 class BadSchemaError(WorkerError):
@@ -87,7 +87,7 @@ class Decoder(Protocol):
 
 
 def instant(since_epoch_us: int) -> datetime | str:
-    """Return a UTC datetime. A value beyond the year 9999 becomes a string, which fails only as a time."""
+    """Convert microseconds since the Unix epoch to a UTC datetime, or to a string if they are out of range."""
     try:
         return _EPOCH + timedelta(0, 0, since_epoch_us)
     except OverflowError:
@@ -110,7 +110,7 @@ def day(since_epoch_days: int) -> str | None:
 
 
 def calendar_day(year: int, month: int, day_of_month: int) -> str:
-    """Format a date whose parts may be 0."""
+    """Format a date as YYYY-MM-DD, even if the year, month or day is 0 (unspecified)."""
     try:
         return date(year, month, day_of_month).isoformat()
     except ValueError:
@@ -118,7 +118,7 @@ def calendar_day(year: int, month: int, day_of_month: int) -> str:
 
 
 def time_of_day(since_midnight_us: int) -> str:
-    """Format a time of day as model.values does, such as 10:11:12.5."""
+    """Format microseconds since midnight as a time of day, such as 10:11:12.5."""
     seconds, fraction = divmod(since_midnight_us, 1_000_000)
     whole = f"{seconds // 3_600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     return f"{whole}.{fraction:06}".rstrip("0") if fraction else whole

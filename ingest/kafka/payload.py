@@ -60,7 +60,7 @@ class Payload(Protocol):
 
 
 def payload_of(kind: PayloadFormat, columns: Sequence[str] | None) -> Payload:
-    """Return the Payload for a format. If `columns` is None, it reads all payload columns only."""
+    """Return the message decoder for a payload format. `columns=None` selects all fields but no metadata."""
     own, meta = parted(columns)
     if kind == "arrow":
         return _ArrowPayload(own, meta)

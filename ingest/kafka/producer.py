@@ -59,9 +59,9 @@ class TopicProducer:
         key: str | None = None,
         partitioner: Partitioner = "murmur2",
     ) -> None:
-        """Create the client; no broker has to respond yet. Raises SourceSpecError if confluent_kafka is not installed.
+        """Create the Kafka client without waiting for a broker. Raises SourceSpecError if that fails.
 
-        key: the string column that chooses a record's partition; None: any partition will do.
+        key: The string column whose hash selects a record's partition. If None, any partition may be used.
         """
         self._key = key
         self._partitioner = partitioner
@@ -97,7 +97,7 @@ class TopicProducer:
             yield _Message(records.slice(at, 1), encode(row), key)
 
     def _by_partition(self, records: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Group records by the partition of their key, for messages that hold many."""
+        """Group records by their key's Kafka partition, so that each group can be sent as one Arrow message."""
         if self._key is None:
             yield _ANY_PARTITION, records
             return

@@ -63,7 +63,7 @@ class ProtobufDecoder:
     """A Decoder for one Protobuf schema. Each message starts with an index that selects its type."""
 
     def __init__(self, schema: Schema, members: Collection[str] | None) -> None:
-        """members: The top-level fields to convert, or None for all. Raises BadSchemaError."""
+        """Compile the schema. `members` lists the fields to convert (None for all). Raises BadSchemaError."""
         self._members = members
         # Use a private pool, because other versions of the schema have the same names.
         self._pool: Any = descriptor_pool.DescriptorPool()
@@ -104,14 +104,14 @@ class ProtobufDecoder:
         self._pool.Add(file)
 
     def _indexed_file(self, file: Any) -> Any:
-        """Return the file that message indexes refer to.
-
-        A file without messages and with a single `import public` stands for the file that it imports.
-        """
+        """Return the .proto file that defines the message types, following files that only re-export another."""
         # The pool has rejected cycles of imports.
         while not file.message_type and len(file.public_dependency) == 1:
             if not 0 <= file.public_dependency[0] < len(file.dependency):
-                raise BadSchemaError("the schema's public import is not among its imports")
+                raise BadSchemaError(
+                    "the Protobuf schema is invalid: a public import refers to a file that the schema "
+                    "does not import"
+                )
             file = self._files[file.dependency[file.public_dependency[0]]]
         return file
 
@@ -284,7 +284,7 @@ def _descend(room: ValueBudget, depth: int, values: int) -> None:
 
 
 def _may_lack(field: Any) -> bool:
-    """Return whether an unset field is missing. A proto2 field may declare a default instead."""
+    """Return whether a Protobuf field is read as null when it is unset, instead of as its default value."""
     return bool(field.containing_oneof or (field.has_presence and not field.has_default_value))
 
 

@@ -21,7 +21,8 @@ SchemaFormat = Literal["avro", "protobuf"]
 SchemaId = int | UUID
 
 NOT_INSTALLED = (
-    "Avro and Protobuf need packages that are not installed; install the extra trilith[registry]"
+    "decoding Avro or Protobuf needs packages that are not installed; install Trilith with the "
+    "'registry' extra"
 )
 _CALL_TIMEOUT_S = 10.0
 # The registry's error code for an unknown schema. Any other 404 may come from a wrong server.
@@ -36,7 +37,7 @@ _CONTEXT = re.compile(r":\.[^:]*:")
 
 
 class RegistryError(WorkerError):
-    """A schema could not be fetched. If `is_transient`, the failure is transient and a retry may work."""
+    """A schema could not be fetched from the registry. If `is_transient` is True, a retry may succeed."""
 
     def __init__(self, reason: str, *, is_transient: bool, status: int | None = None) -> None:
         self.reason = reason
@@ -47,9 +48,10 @@ class RegistryError(WorkerError):
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """A schema registry with its client settings, which may hold passwords and are never printed.
+    """The URL and client settings of a schema registry. Settings may hold passwords and are never printed.
 
-    place, max_record_bytes: Its key in the job file, for errors, and the size limit for decoding a message.
+    place: The job-file key that configures the registry, for error messages.
+    max_record_bytes: The size of the largest message that is decoded.
     """
 
     url: str
@@ -73,7 +75,7 @@ class RegistryClient:
     """A blocking, thread-safe schema registry client that does not retry."""
 
     def __init__(self, registry: Registry, kind: SchemaFormat, topic: str) -> None:
-        """Raises SourceSpecError if the library is not installed or rejects the settings."""
+        """Create the client. Raises SourceSpecError if its library is missing or the settings are invalid."""
         try:
             from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
         except ImportError as error:
@@ -99,9 +101,9 @@ class RegistryClient:
         self._optional(self._client.get_schema_types)
 
     def schema(self, schema_id: SchemaId) -> Schema | None:
-        """Fetch a schema, with its references if it is of the expected kind; None if it is unknown.
+        """Fetch a schema and the schemas that it references, or return None if the ID is unknown.
 
-        Raises RegistryError.
+        References are fetched only if the schema has the expected format. Raises RegistryError.
         """
         if isinstance(schema_id, UUID):
             found = self._respond(self._client.get_schema_by_guid, str(schema_id), fmt=self._form)
@@ -122,14 +124,16 @@ class RegistryClient:
         return Schema(kind, self._text(found), self._references(found, schema_id, context))
 
     def _context(self, schema_id: SchemaId) -> str:
-        """Return the prefix of the context in which the topic's subject has this ID; "" for the default."""
+        """Return the registry context (a namespace prefix such as ":.eu:") of a schema ID, or "" for the
+        default.
+        """
         subjects = self._optional(
             self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
         )
         return _context_of(subjects[0]) if subjects and isinstance(subjects, list) else ""
 
     def _references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
-        """Fetch all references. One that names no context is in that of the schema that refers to it."""
+        """Fetch the texts of all schemas that a schema references, directly or indirectly, by name."""
         texts: dict[str, str] = {}
         waiting = [(one, context) for one in schema.references]
         for one, parent in waiting:
@@ -152,7 +156,7 @@ class RegistryClient:
         return texts
 
     def _optional(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
-        """Like _respond, but also return None if the registry lacks this request or forbids it."""
+        """Call the registry, and return None if the response is 403 Forbidden or 404 Not Found."""
         try:
             return self._respond(ask, *arguments, **named)
         except RegistryError as error:
@@ -166,7 +170,7 @@ class RegistryClient:
         return schema.schema_str
 
     def _respond(self, ask: Callable[..., Any], *arguments: object, **named: object) -> Any:
-        """Call the registry. Return None for an unknown schema. Causes are dropped to hide secrets."""
+        """Call the registry, and return None if the schema is unknown. Errors are raised without credentials."""
         place = self._registry.place
         try:
             return ask(*arguments, **named)

@@ -44,9 +44,10 @@ class _NotYetError(Exception):
 
 
 class SchemaPayload:
-    """A Payload for registry-encoded messages. Its chunks end before a message whose schema is pending.
+    """A converter of Avro or Protobuf messages to records, using the schemas in a schema registry.
 
-    Raises RegistryError if the registry fails for the first message.
+    Conversion stops before a message whose schema is still being fetched. Raises RegistryError if the first
+    message's schema cannot be fetched.
     """
 
     stride = 1
@@ -58,7 +59,9 @@ class SchemaPayload:
         most_bytes: int,
         counted_us: str | None,
     ) -> None:
-        """Messages over `most_bytes` are rejected. See payload_of() and KafkaView for the rest."""
+        """Create the converter. Messages larger than `most_bytes` are rejected. KafkaView explains
+        `counted_us`.
+        """
         own, self._meta = parted(columns)
         self.columns = (*(own or ()), *self._meta)
         self._parser = ObjectParser(own)

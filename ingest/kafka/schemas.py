@@ -41,7 +41,7 @@ _NAMES = {"avro": "Avro", "protobuf": "Protobuf", "json": "JSON"}
 
 
 class UnusableMessage(NamedTuple):
-    """The reason and offending value of a rejected message, as in ingest.stream.events.RejectedRecord."""
+    """The reason why a Kafka message was rejected, and the offending value if there is one."""
 
     reason: str
     value: str | None = None
@@ -54,7 +54,7 @@ class UnusableMessage(NamedTuple):
 
 @dataclass(slots=True)
 class _Request:
-    """A registry request with its start time on both clocks. `again_s` is when to retry a failure."""
+    """A request to the schema registry, with its start time. `again_s` is when to retry it after a failure."""
 
     respond: Future[Any]
     requested_s: float
@@ -66,7 +66,7 @@ class SchemaCache:
     """A thread-safe cache of a registry's schemas. `fault` is the registry's unresolved error, if any."""
 
     def __init__(self, registry: Registry, kind: SchemaFormat, topic: str, clock: Clock) -> None:
-        """Raises SourceSpecError if libraries are missing or the settings are invalid."""
+        """Create an empty cache. Raises SourceSpecError if libraries are missing or the settings are invalid."""
         self._registry = registry
         self._kind = kind
         self._clock = clock
@@ -113,7 +113,7 @@ class SchemaCache:
             logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
     def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
-        """Return whether the registry reported the ID as unknown long enough after the message's time."""
+        """Return whether a schema ID was still unknown to the registry well after the message was written."""
         requested_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
             # The message's timestamp is unusable, so require a recent response.

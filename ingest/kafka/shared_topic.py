@@ -1,9 +1,10 @@
-"""A topic that several joiners share: each reads only its own partitions while the records are partitioned by key.
+"""A Kafka topic whose records are divided among several joiners by the hash of their key.
 
-Joiner K of N owns the records whose key hashes to K modulo N, wherever they are. If N divides the number of partitions,
-a producer that sets this key puts them into the partitions K, K + N, and so on. Every record that is read is checked.
-A joiner that finds a misplaced one reads all partitions from then on, and commits an offset in a consumer group to make
-the other joiners do the same. Ownership never changes, so the switch loses and repeats nothing (ADR 0073).
+Joiner K of N owns the records whose key hashes to K modulo N. If N divides the number of partitions and
+producers set this key, those records are in partitions K, K + N, and so on, and the joiner reads only these
+partitions. A joiner that finds a record in the wrong partition starts to read all partitions, and signals the
+other joiners to do the same by committing an offset in a consumer group. Each record keeps its owner, so no
+record is lost or joined twice (ADR 0073).
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Share:
 
 
 class SharedTopic(KafkaTopicSource):
-    """One joiner's view of a topic; a ingest.joiner.inputs.SharedSource. Only read() and wait() are thread-safe."""
+    """A source that reads one joiner's share of a Kafka topic. Only read() and wait() are thread-safe."""
 
     def __init__(self, topic: KafkaTopic, view: KafkaView, share: Share) -> None:
         """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
@@ -63,7 +64,7 @@ class SharedTopic(KafkaTopicSource):
         self._group = client("Consumer", {**topic.consumer_settings(), "group.id": share.group})
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Decide which partitions to read. known: those that the joiner read before its restart."""
+        """Decide which partitions to read, given the partitions (`known`) that were read before a restart."""
         prefix = f"{self._topic.topic}/"
         numbers = [self._parsed(name)[0] for name in known if name.startswith(prefix)]
         if not all(map(self._is_own, numbers)):
@@ -99,7 +100,7 @@ class SharedTopic(KafkaTopicSource):
         return number % self._share.parts == self._share.part
 
     def _owners(self, chunk: EventChunk) -> I64:
-        """Return the joiner of each record, and handle misplaced records."""
+        """Return the index of the joiner that owns each record. Read all partitions if a record is misplaced."""
         share, number = self._share, self._parsed(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
         # The joiner of the partition counts a record without a key as unusable.
@@ -125,7 +126,9 @@ class SharedTopic(KafkaTopicSource):
                     self._owners(chunk)
 
     def _poll_reports(self, timeout_s: float) -> str | None:
-        """Read all partitions if a joiner has reported a misplaced record. Return the error if the poll failed."""
+        """Start reading all partitions if another joiner has reported a misplaced record. Return any error
+        text.
+        """
         if self._reads_all:
             return None
         kafka = library()
@@ -164,7 +167,7 @@ class SharedTopic(KafkaTopicSource):
         self._has_reported = True
 
     def _read_all(self, reason: str) -> None:
-        """Add the other joiners' partitions, from their oldest messages. Raises SourceError."""
+        """Start reading the other joiners' partitions too, from their oldest messages. Raises SourceError."""
         if not self._reads_all:
             self._record_fallback(reason)
             self._find("beginning", _CALL_TIMEOUT_S)

@@ -43,7 +43,7 @@ _FIRST_STEP = 10_000
 
 @dataclass
 class _Append:
-    """The part of an append that is in the topic. `places` holds the indices of its records."""
+    """The records of one append that have reached the topic. `places` holds their indices within the append."""
 
     sequence: int = 0
     count: int = 0
@@ -57,7 +57,7 @@ class KafkaSink:
     """
 
     def __init__(self, topic: KafkaTopic, producer: str, partition: int = 0) -> None:
-        """producer: A unique name that stays the same across restarts.
+        """Connect to the partition. `producer` is a unique name that must stay the same across restarts.
 
         Raises SinkError if no broker responds or the partition does not exist.
         """
@@ -142,7 +142,7 @@ class KafkaSink:
         return too_large
 
     def _fatal_reason(self) -> str | None:
-        """Recover a lost fatal error, which the client repeats when a new transaction begins."""
+        """Return the text of the Kafka client's fatal error, if any, by trying to begin a transaction."""
         try:
             self._producer.begin_transaction()
         except self._kafka.KafkaException as error:
@@ -193,7 +193,10 @@ class KafkaSink:
             raise
 
     def _fence(self, settings: Mapping[str, Any]) -> str | None:
-        """End the last transaction under this name. Return the reason if transactions are unavailable."""
+        """Initialize Kafka transactions, which aborts any that an earlier producer with this name left open.
+
+        Returns None on success, or the reason why transactions are unavailable.
+        """
         codes = self._kafka.KafkaError
         try:
             self._producer = client("Producer", settings)
@@ -221,7 +224,7 @@ class KafkaSink:
         return None
 
     def _has_open_transaction(self) -> bool:
-        """Check for messages that may yet be committed. Sending them again could duplicate them."""
+        """Return whether the partition has messages from a transaction that is neither committed nor aborted."""
         written, decided = (
             self._responded(self._reader(level).bounds, self._partition)[1]
             for level in ("read_uncommitted", "read_committed")
@@ -241,7 +244,7 @@ class KafkaSink:
         )
 
     def _poll_pending(self) -> None:
-        """Switch to transactions if the coordinator has responded by now. Does not wait."""
+        """Start using transactions if the broker's transaction coordinator is now available. Does not block."""
         try:
             self._pending.init_transactions(0)
         except self._kafka.KafkaException as failure:
@@ -252,7 +255,7 @@ class KafkaSink:
         logger.warning("%s is written with transactions from now on", self._where)
 
     def _recovered(self) -> _Append:
-        """Find this producer's newest append, however long it is and however much was written after it."""
+        """Find this producer's last append by scanning the partition backward from its end."""
         reader = self._reader("read_committed")
         self.topic_partitions = len(self._responded(reader.partitions))
         if self._partition >= self.topic_partitions:
@@ -277,7 +280,9 @@ class KafkaSink:
         return _Append(sequence, count, places)
 
     def _numbers(self, reader: TopicConsumer, at: int, end: int) -> Iterator[tuple[int, ...]]:
-        """Yield the _Number of this producer's messages from offset `at` to at least `end`."""
+        """Yield (sequence, record index, record count) for this producer's messages from offset `at` to
+        `end`.
+        """
         reader.open(self._partition, at)
         clock, name = SystemClock(), self._name.encode()
         heard_s = clock.monotonic_s()

@@ -84,7 +84,7 @@ class KafkaTopicSource:
     """
 
     def __init__(self, topic: KafkaTopic, view: KafkaView, clock: Clock | None = None) -> None:
-        """Raises SourceError if the broker, registry or topic is unavailable, or SourceSpecError."""
+        """Connect to the topic. Raises SourceError if the broker, schema registry or topic is unavailable."""
         self._clock = SystemClock() if clock is None else clock
         self._topic = topic
         self._view = view
@@ -205,7 +205,7 @@ class KafkaTopicSource:
     def _chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        """Yield the records of all these messages. A live partition is silent while a schema is pending."""
+        """Decode messages into chunks of records, waiting for any schema that is still being fetched."""
         if self._schemas is None:
             yield from self._payload.chunks(partition, first, begin, messages)
             return
@@ -294,9 +294,11 @@ class KafkaTopicSource:
     def _next_left(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
-        """Return the offset at which to resume after the broker reported `offset` as missing.
+        """Return the offset at which to resume after the broker reported `offset` as missing. Raises
+        SourceError.
 
-        `silent_s` is the time since the last message. For `cut_off_at`, see Reading. Raises SourceError.
+        silent_s, cut_off_at: The time since the last message, and the offset at which the log was truncated,
+            if any.
         """
         number, _ = self._parsed(partition)
         oldest, end = self._bounds(number)
@@ -319,9 +321,10 @@ class KafkaTopicSource:
         return oldest
 
     def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
-        """Allow a truncated log to grow back to its previous length, or raise SourceError.
+        """Handle a Kafka partition that now ends before the read offset: warn if skip_lost is set, or else
+        raise.
 
-        New messages reuse offsets that were already read. `is_same` means that the topic was not recreated.
+        is_same: Whether the topic is known to be the same one, and not a recreated topic with the same name.
         """
         if not is_same:
             raise SourceError(
@@ -385,7 +388,9 @@ class KafkaTopicSource:
         """Parse a partition name into its number and the offset at position 0."""
         found = _PARTITION.fullmatch(partition)
         if found is None:
-            raise SourceError(partition, 0, "not the name of a Kafka partition")
+            raise SourceError(
+                partition, 0, "this is not a valid Kafka partition name; expected TOPIC/NUMBER"
+            )
         return int(found["number"]), int(found["first"] or 0)
 
 

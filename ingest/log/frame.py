@@ -1,11 +1,11 @@
-"""The frame format of log segments: a checksummed header, a writer's note, and a body.
+"""The binary format of a frame in a log segment: a checksummed header, a msgpack note, and a body.
 
     magic 4 | version u8 | kind u8 | 0 u16 | records u32 | note bytes u32 | frame bytes u64 |
     first offset u64 | durable u64 | written_us i64 | schema at u64 | xxh3-64 of all else | note | body
 
 Fields are little-endian. The note and body are padded to multiples of 8, so Arrow reads a body in place. Each
 frame records how many bytes of its segment were durable when it was written. An invalid frame is corrupt if a
-later frame records it as durable, and is otherwise a torn tail.
+later frame records it as durable, and is otherwise an incomplete write left by a crash.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A group-commit queue, in which the first waiting thread does the work of the others.
+"""A group-commit queue, in which one waiting thread performs the queued work of several threads at once.
 
 As in LevelDB's writer queue, only the threads whose work is done and the next leader are woken.
 """

@@ -50,7 +50,10 @@ class LogLease:
 
 
 class NoWriter:
-    """A shared lock that excludes writers while a reader inspects a log. Not held if a writer is active."""
+    """A shared file lock that keeps writers out while a reader inspects a log.
+
+    `is_held` is False if a writer already has the log open.
+    """
 
     def __init__(self, folder: Path) -> None:
         try:

@@ -45,7 +45,7 @@ class LogReader:
         return self._segments()[0].first
 
     def watermark(self) -> Watermark:
-        """Return the readable end that the writer has published. Takes a microsecond. Raises OSError."""
+        """Return the log's high watermark, up to which records are durable and may be read. Raises OSError."""
         if self._marks is None:
             try:
                 self._marks = WatermarkFile(self.folder)
@@ -57,7 +57,7 @@ class LogReader:
         return self._seen
 
     def writer_heartbeat(self) -> tuple[int, int]:
-        """Return the writer's liveness counters. Raises OSError."""
+        """Return the process ID and heartbeat count of the log's writer. Raises OSError."""
         self.watermark()
         return (0, 0) if self._marks is None else self._marks.writer_heartbeat()
 
@@ -222,8 +222,6 @@ class LogCursor:
 
 
 class _SegmentFile:
-    """An open segment."""
-
     def __init__(self, segment: Segment, fd: int) -> None:
         self.segment = segment
         self.fd = fd

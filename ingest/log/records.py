@@ -72,7 +72,6 @@ def decode_records(body: memoryview, schema: pa.Schema) -> pa.RecordBatch:
 
 
 def encode_schema(schema: pa.Schema) -> memoryview:
-    """Serialize a schema as a frame body."""
     return memoryview(schema.serialize())
 
 
@@ -81,7 +80,7 @@ def decode_schema(body: memoryview) -> pa.Schema:
 
 
 def filled_nulls(records: pa.RecordBatch, like: pa.Schema) -> pa.RecordBatch | None:
-    """Cast null columns so that the records have the schema `like`. Return None if they cannot."""
+    """Cast all-null columns to their types in the schema `like`. Return None if the schemas differ otherwise."""
     if records.schema == like:
         return records
     kinds: Mapping[str, pa.DataType] = {field.name: field.type for field in like}

@@ -38,11 +38,12 @@ class Tail:
 
 
 def read_tail(fd: int, segment: Segment, size: int, mark: Watermark | None) -> Tail:
-    """Read a segment of `size` bytes up to its last valid frame. `mark` is the log's watermark.
+    """Scan a log segment of `size` bytes to find the end of its valid frames.
 
-    An invalid frame starts a torn tail if neither the watermark nor a later frame records it as durable.
-    Otherwise it is corrupt, which is logged, and reading continues after it. Raises NewerSegmentError,
-    OSError, or CorruptSegmentError if the segment's start is corrupt.
+    An invalid frame is treated as an incomplete write, which ends the segment, unless the high watermark
+    `mark` or a later frame shows that it was durable. In that case the corruption is logged and the scan
+    continues. Raises NewerSegmentError, OSError, or CorruptSegmentError if the segment's first frame is
+    corrupt.
     """
     tail, file = Tail(segment.first), str(segment.path)
     durable = mark.position if mark is not None and mark.segment == segment.first else 0

@@ -52,7 +52,7 @@ class FullSegment:
 def removable(
     full: Sequence[FullSegment], active_bytes: int, retention: Retention, needed: int, now_us: int
 ) -> list[FullSegment]:
-    """Return the oldest segments that exceed a retention limit and hold no offset from `needed` on."""
+    """Return the oldest segments that exceed a retention limit and hold only offsets below `needed`."""
     found = []
     size = active_bytes + sum(one.size for one in full)
     for one in full:

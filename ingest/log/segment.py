@@ -109,7 +109,6 @@ def read_start(segment: Segment) -> Start:
 
 
 def start_of(frame: Frame) -> Start:
-    """Parse the first frame of a segment."""
     identity, known = msgpack.unpackb(frame.record)
     producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
     return Start(identity, producers, frame.written_us, frame.size)

@@ -1,4 +1,4 @@
-"""A folder of streams that this process writes, each an embedded log, and sinks for them."""
+"""Writers and sinks for the event streams in a folder. Each stream is stored as an append-only log."""
 
 from __future__ import annotations
 
@@ -86,11 +86,14 @@ class LogStreams:
             raise StreamNameError(name)
         with self._opening:
             if self._is_closed:
-                raise SinkError(f"the streams of {self.folder} are closed")
+                raise SinkError(
+                    f"cannot append to the streams in {self.folder}, because their writer has been closed"
+                )
             if name not in self._open:
                 if len(self._open) >= _MOST_OPEN:
                     raise SinkError(
-                        f"{_MOST_OPEN} streams are already open; use fewer, with a column for the type"
+                        f"cannot open another stream: {_MOST_OPEN} streams are already open. Use fewer "
+                        "streams, and put the event type in a column"
                     )
                 self._open[name] = LogWriter(self.folder / name, self._clock, self._settings)
             return self._open[name]
@@ -100,7 +103,9 @@ class LogStreams:
         return LogSink(self.stream(name), producer)
 
     def take_up(self) -> None:
-        """Open the streams whose last writer sent heartbeats, because readers wait for its successor."""
+        """Reopen the streams whose previous writer sent heartbeats, so that their readers get heartbeats
+        again.
+        """
         for name in self.names():
             try:
                 if LogReader(self.folder / name).writer_heartbeat()[1]:

@@ -73,8 +73,6 @@ class _Append:
 
 @dataclass(slots=True, eq=False)
 class _Chore:
-    """A maintenance task that runs while no append does."""
-
     do: Callable[[], None]
     error: SinkError | None = None
 
@@ -127,7 +125,6 @@ class LogWriter:
             self._syncing.start()
 
     def _opened(self) -> ActiveSegment:
-        """Recover the log's state, and return the segment to write to."""
         for draft in self.folder.glob(f"*{NEW_SUFFIX}"):
             draft.unlink()
         known = segments(self.folder)

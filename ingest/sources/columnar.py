@@ -225,7 +225,7 @@ class _ArrowStream:
     def batches(
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """A stream cannot seek, so the batches before `begin` are read and discarded."""
+        """Yield the batches from row `begin` on. An IPC stream cannot seek, so earlier batches are discarded."""
         names = self.schema.names
         wanted = None if paths is None else sorted({names.index(path[0]) for path in paths})
         for batch in self._reading(wanted):

@@ -54,7 +54,7 @@ class FileChangedError(OSError):
 
 
 class BrokenStreamError(Exception):
-    """A file is truncated, damaged or changed; all bytes before the damage have been yielded."""
+    """Reading failed because a file is truncated, damaged or changed. The bytes before that point are valid."""
 
 
 class WatchedFile:
@@ -145,7 +145,7 @@ class WatchedFile:
         return False
 
     def is_deleted(self) -> bool:
-        """Return whether the file has no remaining name."""
+        """Return whether the open file has been deleted from the file system."""
         return self._fd is not None and os.fstat(self._fd).st_nlink == 0
 
     def _stat(self) -> tuple[int, int]:
@@ -249,7 +249,9 @@ class TextContent:
         raise BrokenStreamError(str(failure)) from failure
 
     def _salvaged(self, skip: int) -> bytes:
-        """Return up to one block after the first `skip` bytes, read byte by byte until reading fails."""
+        """Recover the readable bytes of a damaged compressed file after the first `skip` bytes, up to one
+        block.
+        """
         found = bytearray()
         with suppress(*READ_ERRORS):
             self._raw.seek(0)

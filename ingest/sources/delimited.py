@@ -49,8 +49,10 @@ class DelimitedReader:
         numbers: NumberNormalizer | None = None,
         last_lines: LastLines | None = None,
     ) -> None:
-        """known: Column names, besides `select`, that help to find the header.
-        numbers, last_lines: Localized number formats, and the handling of an unterminated last line.
+        """Create the reader.
+
+        known: Column names, besides `select`, that help to find the header.
+        numbers, last_lines: The handlers for localized number formats and for a last line without a newline.
         """
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")

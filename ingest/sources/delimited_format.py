@@ -54,7 +54,9 @@ class DelimitedFormat:
             codecs.getincrementaldecoder(self.encoding)().decode(b"")
             "".encode(self.encoding)
         except (LookupError, TypeError) as error:
-            raise SourceSpecError(f"encoding {self.encoding!r}: {error}") from error
+            raise SourceSpecError(
+                f"cannot use the text encoding {self.encoding!r}: {error}"
+            ) from error
 
     @property
     def framing(self) -> Framing:

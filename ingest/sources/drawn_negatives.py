@@ -83,7 +83,9 @@ class DrawnNegatives:
         return self._drawn(partition, 0, preview(self._source, partition))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Read from `begin`, first rereading the earlier records that fill the pool."""
+        """Read from offset `begin`. Earlier records are reread first, because negatives are sampled from
+        them.
+        """
         first = max(0, begin // self._each - self._spec.pool)
         return self._drawn(partition, begin, self._source.read(partition, first))
 
@@ -100,7 +102,7 @@ class DrawnNegatives:
     def _with_negatives(
         self, chunk: EventChunk, begin: int, pool: _Pool, salt: np.uint64
     ) -> EventChunk:
-        """Return a chunk's records and negatives from `begin`, an offset that counts negatives too."""
+        """Return a chunk's records and their sampled negatives, starting at the output offset `begin`."""
         each = self._each
         first = max(begin, chunk.span.begin * each)
         span = Span(chunk.span.partition, first, max(first, chunk.span.end * each))
@@ -162,7 +164,9 @@ def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
 
 
 class _Pool:
-    """The items of the latest records. items[i] belongs to the record at offsets[i]."""
+    """The items of recent records, from which negatives are sampled. items[i] is from the record at
+    offsets[i].
+    """
 
     def __init__(self, spec: DrawSection) -> None:
         self._spec = spec
@@ -171,7 +175,7 @@ class _Pool:
         self._ids: U64 = np.empty(0, np.uint64)
 
     def add(self, chunk: EventChunk) -> None:
-        """Add a chunk's items, and drop the items that its records can no longer draw."""
+        """Add a chunk's items to the sampling window, and drop the items that are now too old to be sampled."""
         if not len(chunk.offsets):
             return
         missing = [n for n in self._spec.columns if n not in chunk.columns.schema.names]
@@ -186,11 +190,11 @@ class _Pool:
         self._ids = np.concatenate([self._ids[first:], ids])
 
     def rows_of(self, offsets: I64) -> I64:
-        """Return the pool rows of the records at these offsets, int64[n]."""
+        """Return the index in `items` of the record at each offset."""
         return np.searchsorted(self._offsets, offsets)
 
     def choose(self, offsets: I64, keys: U64) -> I64:
-        """Draw the pool row of an earlier, different item for each record, or -1 if none is found."""
+        """Sample a negative for each record: the index of a different, earlier item, or -1 if none is found."""
         chosen = np.full(len(offsets), -1)
         open_still = np.flatnonzero(offsets > 0)
         for draw in range(_DRAWS):

@@ -1,7 +1,7 @@
-"""A fast path for JSON lines with Arrow's parser, used if its result must equal the reference parser's.
+"""A fast path that parses JSON lines with Arrow, used only if the result equals the general parser's.
 
 Arrow creates no Python objects and releases the GIL. It does not validate skipped members, so msgspec does
-that first. Chunks with errors or mixed types go to the reference parser, ingest.sources.json_records.
+that first. Chunks with errors or mixed types go to the general parser, ingest.sources.json_records.
 Benchmark: benchmarks.streams, follow_vs_pyarrow.
 """
 
@@ -70,7 +70,7 @@ def _has_an_object_a_line(data: bytes) -> bool:
 
 
 def _has_own_type(column: Any) -> bool:
-    """Return whether ingest.sources.json_columns would infer the same type and bits from the values."""
+    """Return whether the general JSON parser would produce the same type and values for this column."""
     if column.null_count == len(column):
         return bool(column.type == pa.null())
     if column.type != pa.float64():

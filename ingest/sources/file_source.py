@@ -44,9 +44,9 @@ _Response = TypeVar("_Response")
 class FileSource:
     """A source with one partition per file, in natural order (day-2 before day-10). Thread-safe.
 
-    A partition is named after its file's name and fingerprint when first seen, and recognise() restores names
-    that are in use. Empty files and copies are skipped. If files are sorted, a partition is a fixed range of
-    a file (ingest.sources.parts). The source reads the files that existed at the start, even if they move.
+    A partition's name combines the file's name and a hash of its first bytes, so a renamed file stays the
+    same partition. Empty files and copies are skipped. If records are sorted, a partition is a fixed range of
+    a file (ingest.sources.parts). Only the files that existed at the start are read.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class FileSource:
         reader: Reader,
         find_again: Callable[[], Sequence[DataFile]] | None = None,
     ) -> None:
-        """find_again: Lists the files again, or raises SourceError. None if files are never renamed."""
+        """Create the source. `find_again` lists the files again after a rename, or is None if none occur."""
         self._sorts = reader if isinstance(reader, SortsFiles) else None
         self.reader: Reader = self._sorts or PartReader(reader)
         self._all = files
@@ -201,7 +201,9 @@ class FileSource:
         return self._counts[seen]
 
     def _rescan(self) -> None:
-        """Find the existing partitions' files under their new names. New files wait for the next run."""
+        """List the files again to locate any that were renamed. Newly added files are ignored until the next
+        run.
+        """
         with self._naming:
             before, self._all = self._files or {}, self._listed()
             named, _ = self._recognised([*before])
@@ -248,14 +250,14 @@ class FileSource:
 
 
 def _may_be_empty(head: bytes) -> bool:
-    """Return whether a file may be empty. The heads of write-once formats are padded with spaces."""
+    """Return whether a file's first bytes are so few that the file may contain no records."""
     return len(head.rstrip(b" ")) < _MOST_EMPTY_BYTES or (
         len(head) < HEAD_BYTES and head.count(b"\n") < 2
     )
 
 
 def _longer_head(file: DataFile, before: bytes) -> bytes:
-    """Reread a file's head. Raises MovedError if the file was replaced."""
+    """Reread a file's first bytes, which may have grown. Raises MovedError if the file was replaced."""
     head = head_of(file)
     if not head.startswith(before):
         raise MovedError(file.partition, 0, f"{file} was replaced or truncated")

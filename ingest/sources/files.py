@@ -200,7 +200,7 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
 
 
 def _reject_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
-    """Raise SourceSpecError for a table's folder, whose files are not all current data."""
+    """Raise SourceSpecError for a Delta or Iceberg table folder, which cannot be read as plain files."""
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
         raise SourceSpecError(

@@ -52,23 +52,27 @@ class Fingerprint:
         return f"{file}@{self.digest}" + ("" if self.length == HEAD_BYTES else f"+{self.length}")
 
     def fits(self, head: bytes) -> bool:
-        """Return whether a file with this head may be the same file. An empty head fits only length 0."""
+        """Return whether a file whose first bytes are `head` matches this fingerprint."""
         if self.length == 0:
             return not head
         return len(head) >= self.length and Fingerprint.of(head[: self.length]) == self
 
     def was_cut_to(self, head: bytes) -> bool:
-        """Return whether a file that consists of this head may be a truncation of the known file."""
+        """Return whether a file whose entire content is `head` may be the fingerprinted file after
+        truncation.
+        """
         return 0 < len(head) < self.length and self.digest.startswith(_digest_of_lines(head))
 
     @classmethod
     def of(cls, head: bytes) -> Self:
-        """Return the fingerprint of a whole head."""
+        """Compute the fingerprint of `head`, the first bytes of a file."""
         return next(cls.of_beginnings(head, [len(head)]))
 
     @classmethod
     def of_beginnings(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
-        """Yield the fingerprints of a head's prefixes for ascending lengths, up to the head's length."""
+        """Yield the fingerprint of head[:n] for each n in `lengths` (ascending) that does not exceed
+        len(head).
+        """
         hashed, at, lines_end, of_lines = (
             xxhash.xxh3_64(),
             0,
@@ -118,9 +122,9 @@ def parse_name(partition: str) -> tuple[str, Fingerprint | None]:
 
 
 def head_of(file: DataFile) -> bytes:
-    """Return up to HEAD_BYTES of a file's decompressed content, or as much as is readable.
+    """Return the bytes that identify a file: up to HEAD_BYTES from the start of its decompressed content.
 
-    For write-once formats, the file's length and end come first. Raises MovedError if the file is gone.
+    For Parquet and Arrow files, the file's size and last bytes are included. Raises MovedError if it is gone.
     """
     try:
         with file.open() as raw:

@@ -52,7 +52,7 @@ class FollowedFiles(FileSource):
         pause: Callable[[float], None] = time.sleep,
         clock: Clock | None = None,
     ) -> None:
-        """`find` lists the current files, or raises SourceError if there are none. `pause` sleeps."""
+        """Create the source. `find` lists the current files, and `pause` sleeps between polls."""
         super().__init__((), reader, find)
         self._find = find
         self._pause = pause
@@ -72,7 +72,9 @@ class FollowedFiles(FileSource):
             return super().partitions()
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Match files to known partitions, returning each note only once."""
+        """Match files to known partition names, and return the notices for the user that were not returned
+        before.
+        """
         with self._naming:
             self._refresh()
             notes = [record for record in super().recognise(known) if record not in self._reported]
@@ -190,9 +192,9 @@ class _Stamp:
     version: object = None
 
     def may_follow(self, before: _Stamp, *, is_known: bool) -> bool:
-        """Return whether the file has at most been appended to.
+        """Return whether the file is unchanged since `before`, or has only been appended to.
 
-        is_known: Whether it is a partition. For an empty file or a copy, any change counts.
+        is_known: Whether the file is already being read. If not, growth also counts as a change.
         """
         if self.identity != before.identity:
             return False

@@ -76,7 +76,7 @@ def find_header(
 
 
 def _by_shape(lines: Sequence[str], first: Header) -> Header:
-    """Without known columns, infer another delimiter or padding spaces from the lines' shape."""
+    """Guess the delimiter and space padding from the first lines, when no column names are known."""
     if len(first.names) > 1:
         if not all(name.startswith(" ") for name in first.names[1:]):
             return first

@@ -218,7 +218,7 @@ def _ends(name: str) -> list[int]:
 
 
 def object_in(text: bytes) -> dict[str, Any] | str:
-    """Return the object in a JSON text, or the reason why it is invalid as a string."""
+    """Parse a JSON text. Return the object as a dict, or a string that explains why it is invalid."""
     try:
         return msgspec.json.decode(text, type=dict)
     except _REJECTIONS:
@@ -283,17 +283,17 @@ _SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", 
 
 
 def wants_deletes(columns: Sequence[str]) -> bool:
-    """Return whether a job that reads these columns also trains on deletes."""
+    """Return whether the columns refer to change-data-capture metadata, in which case deletes are kept."""
     return any(name in _VERBS or "before" in name.split(".")[:2] for name in columns)
 
 
 def are_changes(objects: Sequence[bytes]) -> bool:
-    """Return whether the first few JSON texts look like change-stream records."""
+    """Return whether the first few JSON texts look like change-data-capture records, such as Debezium's."""
     return any(map(_SIGN.search, objects[:_LOOKED_AT]))
 
 
 def is_delete(text: bytes) -> bool:
-    """Return whether a JSON text is a change-stream delete."""
+    """Return whether a JSON text is a change-data-capture record for a deleted row."""
     try:
         change = _decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):

@@ -87,7 +87,7 @@ def entry_members(items: Sequence[Any]) -> tuple[str, str] | None:
 
 
 def names_within(value: Any, prefix: str) -> Iterator[str]:
-    """Yield the names that member() can find inside a value, each after `prefix` and a dot."""
+    """Yield the dotted names of the fields nested in a JSON value, such as "user.id" for the prefix "user"."""
     if isinstance(value, str):
         value = opened(value)
     if isinstance(value, list):
@@ -110,7 +110,7 @@ def names_within(value: Any, prefix: str) -> Iterator[str]:
 
 
 def _entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
-    """Return the value of the last entry with this key, or a nested value under a prefix of the key."""
+    """Look up `name` in a list of key-value objects. The last match wins, and dotted names may be nested."""
     for entry in reversed(entries):
         if entry[key] == name:
             return _plain(entry.get(value))
@@ -123,7 +123,7 @@ def _entry(entries: Sequence[Any], key: str, value: str, name: str) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Unwrap a value with one field per type to the field that is set."""
+    """Unwrap a typed value such as {"string_value": "a", "int_value": null} to the field that is set."""
     if not isinstance(value, dict):
         return value
     typed = [inner for name, inner in value.items() if TYPED_VALUE.fullmatch(name)]

@@ -47,7 +47,7 @@ class JsonLinesReader:
         max_record_bytes: int = 1 << 20,
         last_lines: LastLines | None = None,
     ) -> None:
-        """last_lines: The handling of an unterminated last line. By default, a partial record waits."""
+        """Create the reader. `last_lines` decides whether a last line without a newline is read or awaited."""
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self._parser = ObjectParser(select, types)

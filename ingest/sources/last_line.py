@@ -15,10 +15,9 @@ _SHOWN_CHARS = 80
 
 
 class LastLines:
-    """The policy for an unterminated last line, which is always read if it is a valid record.
+    """The policy for a file's last line if it has no newline. Such a line is read if it is a valid record.
 
-    An invalid one may be incomplete. If `are_final`, the file will not be resumed, so the line is rejected.
-    Otherwise it is left for later, with one warning.
+    An invalid line may be half written. It is rejected if `are_final`, and otherwise left for a later read.
     """
 
     def __init__(self, *, are_final: bool = False) -> None:
@@ -26,7 +25,7 @@ class LastLines:
         self._reported: set[str] = set()
 
     def count(self, file: DataFile, text: RecordText, chunk: EventChunk) -> bool:
-        """Return whether to keep the chunk that was parsed from `text`."""
+        """Return False if `chunk` holds only a half-written last line, which should be read again later."""
         if text.ended or not chunk.rejected or self._are_final:
             return True
         if file.partition not in self._reported:

@@ -46,7 +46,8 @@ class NumberSeparators:
     def __post_init__(self) -> None:
         if self.thousands is not None and self.thousands == self.decimal:
             raise SourceSpecError(
-                f"decimal and thousands are both {self.decimal!r}; set each to match the files"
+                f"the decimal and thousands separators are both {self.decimal!r}; set each to match the "
+                "files"
             )
 
 

@@ -1,7 +1,7 @@
-"""The partition names of logs, in the form NAME@IDENTITY+FIRST.
+"""The partition names under which event logs are read, in the form NAME@IDENTITY+FIRST.
 
-The log's record FIRST is the partition's record 0, and "+0" is omitted. A resumed job therefore finds its
-position wherever it reads the log, and never mistakes a new log for an old one.
+IDENTITY is the log's unique ID, so a new log is never mistaken for an old one with the same name. FIRST is
+the log offset at which the partition starts, and "+0" is omitted.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class LogNames:
         self._names.setdefault(identity, partition_name(log, identity, first))
 
     def keep_to(self, known: Collection[str]) -> None:
-        """Adopt the partition names that are already in use."""
+        """Reuse the partition names from an earlier run, so that its saved offsets stay valid."""
         for partition in known:
             found = log_of(partition)
             if found is not None and found[0] in self._names:

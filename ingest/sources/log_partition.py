@@ -50,7 +50,7 @@ class LogView:
 
 
 class LogPartition:
-    """A resumable reader of one log as the partition `name`, whose record 0 is the log's record `first`."""
+    """A reader of one event log as a source partition. Partition offset 0 is the log's offset `first`."""
 
     def __init__(self, name: str, log: LogReader, first: int, begin: int, view: LogView) -> None:
         self._name = name

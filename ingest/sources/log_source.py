@@ -32,19 +32,18 @@ _HELD_US = 180_000_000
 
 
 class WriterWatch:
-    """A monitor of a log writer's heartbeats, for one reader. Not thread-safe.
+    """A monitor that uses a log writer's heartbeats to detect that the writer has stalled. Not thread-safe.
 
     A writer that never sends heartbeats is assumed healthy. A log counts as complete if it has had no writer
-    since the watch began, or if its writer has been gone for longer than clients retry.
+    since monitoring began, or if its writer has been gone for longer than clients retry.
     """
 
     def __init__(self, log: LogReader) -> None:
-        """Raises OSError."""
         self._log = log
         self._first = self._heard = log.writer_heartbeat()
 
     def is_silent(self) -> bool:
-        """Return whether clients may hold records that a stalled or absent writer has yet to append."""
+        """Return whether the writer is stalled or recently gone, in which case more records may still arrive."""
         found = self._log.writer_heartbeat()
         if not found[1] or found != self._heard:
             self._heard = found

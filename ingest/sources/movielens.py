@@ -131,7 +131,9 @@ def _read_beside(
 def _only_file(path: str) -> DataFile:
     files = find_files(path)
     if len(files) > 1:
-        raise SourceError(path, 0, "several files match; use the path of the ratings file")
+        raise SourceError(
+            path, 0, "several files match this path; use the path of the ratings file itself"
+        )
     return files[0]
 
 

@@ -40,7 +40,9 @@ class ObjectLines:
         self._first_member = _FIRST_MEMBER
 
     def lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield the converted text in blocks. An empty block, which means idle, is passed on at once."""
+        """Yield the text as JSON lines, in blocks. Empty blocks, which signal an idle file, are passed
+        through.
+        """
         head = b""
         for block in blocks:
             if not block:
@@ -111,7 +113,7 @@ def json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> Iterato
 
 
 def _has_lines(head: bytes) -> bool | None:
-    """Return whether a text with this start has one record per line, or None if more is needed."""
+    """Return whether a file that starts with `head` is in JSON lines format, or None if `head` is too short."""
     text = head.lstrip()
     line, end, others = text.partition(b"\n")
     if _is_object(others.partition(b"\n")[0]) and line.strip() != b"[":
@@ -138,7 +140,7 @@ def _is_object(line: bytes) -> bool:
 
 
 def _object_end(text: bytes) -> tuple[int | None, bool]:
-    """Return the end of a text's first value or None, and whether the value is only incomplete."""
+    """Return where the first JSON value ends (None if it is invalid), and whether it is merely truncated."""
     # Latin-1 has one character per byte, so string indices are byte positions.
     decoded = text.decode("latin-1")
     try:

@@ -55,7 +55,7 @@ class OrderedReader:
         *,
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
     ) -> None:
-        """event_time: How to parse the column, if it is the event time."""
+        """Wrap `reader` to sort by the column `by`. `event_time` parses that column if it is the event time."""
         self._reader = PartReader(reader)
         self._by = by
         self._event_time = event_time
@@ -101,7 +101,7 @@ class OrderedReader:
         return end
 
     def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Return whether training followed the file's own order. This needs event times."""
+        """Return whether the first `records` records were trained on in file order, judging by event times."""
         if self._event_time is None:
             return False
         for chunk in self._reader.read(file, 0):
@@ -136,7 +136,10 @@ class OrderedReader:
             order = pc.sort_indices(keys.filter(pa.array(usable)))
         except (pa.ArrowNotImplementedError, TypeError) as error:
             raise SourceError(
-                file.partition, 0, f"cannot sort by {self._by} of type {keys.type}"
+                file.partition,
+                0,
+                f"cannot sort by {self._by} of type {keys.type}; choose a column of numbers, times "
+                "or strings",
             ) from error
         n = len(order)
         rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]

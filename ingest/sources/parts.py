@@ -1,8 +1,8 @@
 """Partitions that cover a range of a file's records.
 
-A file that is read in its own order is one partition, however it grows. A sorted file is split at the length
-it had in each run. "orders.csv@0123456789ab~0-1000" is its first 1,000 records, sorted separately, and
-"…~1000-1200" is those appended before the next run. A position therefore always means the same record.
+An unsorted file is one partition, however much it grows. Sorting a grown file would change its offsets, so
+each run sorts only the new records, as a separate partition. For example, "orders.csv@0123456789ab~0-1000" is
+the first 1,000 records, and "…~1000-1200" is the records that were appended before the next run.
 """
 
 from __future__ import annotations
@@ -55,16 +55,17 @@ class FilePart:
 
 @runtime_checkable
 class SortsFiles(Reader, Protocol):
-    """A reader that sorts records, so its offsets are valid only for a fixed part of a file."""
+    """A reader that sorts a file's records. Its offsets stay valid only while the set of records is fixed."""
 
     def count(self, file: DataFile) -> int:
         """Return a file's current record count. Raises ingest.errors.SourceError if it is corrupt."""
         ...
 
     def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Return whether the first `records` trained records of an open-ended part were in file order.
+        """Return whether an earlier run trained on the first `records` records in file order, not sorted
+        order.
 
-        The alternative is sorted order. `until_us` is the latest event time that was trained on.
+        `until_us` is the latest event time that was trained on.
         """
         ...
 
@@ -90,7 +91,7 @@ def resume(source: Source, learned: Mapping[str, int], event_ts_us: int | None) 
 def parts_in_order(
     file: str, known: Iterable[FilePart], learned: Mapping[str, int]
 ) -> Sequence[FilePart]:
-    """Return the partitions of a file that is read in its own order. See parts_sorted()."""
+    """Return the partitions of an unsorted file: unfinished ranges from earlier runs, then the rest of it."""
     closed, last = _closed(known)
     if last is None:
         last = FilePart(file, max((part.end or 0 for part in closed), default=0))
@@ -104,10 +105,9 @@ def parts_sorted(
     count: Callable[[], int],
     was_learned_in_place: Callable[[FilePart, int], bool],
 ) -> Sequence[FilePart]:
-    """Return the partitions of a sorted file: the unfinished known parts, and a part for new records.
+    """Return the partitions of a sorted file: unfinished ranges from earlier runs, then the new records.
 
-    `known` holds the parts in use, and `learned` their positions, where known. An open-ended part was read in
-    file order, or by a release that sorted the whole file.
+    known, learned: The record ranges that earlier runs used, and the offset that training reached in each.
     """
     closed, last = _closed(known)
     end = max((part.end or 0 for part in closed), default=0)
@@ -123,7 +123,7 @@ def parts_sorted(
 
 
 def _closed(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
-    """Return the closed parts, and the open-ended part unless a closed part has superseded it."""
+    """Split record ranges into those with a fixed end and the open-ended range, if one is still in use."""
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     last = next((part for part in reversed(parts) if part.end is None), None)
@@ -137,7 +137,7 @@ def _left(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePa
 
 
 class PartReader:
-    """A reader wrapper that restricts a partition to its part of the file."""
+    """A reader wrapper that reads only the range of records that the partition's name specifies."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader

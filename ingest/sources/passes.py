@@ -1,6 +1,6 @@
-"""Repeated passes over a source, each with its own partition names.
+"""Repeated training passes over a source.
 
-Shards keep one position per partition name, so a record from one pass is trained on again in the next.
+Training progress is saved per partition name, so each pass uses new names to train on the records again.
 """
 
 from __future__ import annotations

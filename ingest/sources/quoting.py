@@ -94,10 +94,11 @@ def _without_escape(found: re.Match[bytes]) -> bytes:
 def record_ends(
     data: bytes, ends: I64, quote: str, delimiter: str, *, is_whole: bool = False
 ) -> I64:
-    """Return the line ends that end a record, up to the first that needs more text to decide.
+    """Return the positions of the newlines that end a CSV record, excluding those inside quoted values.
 
-    `ends` holds all line ends, and `is_whole` means that the last record is complete. A quote opens a value
-    only at its start and must close as in RFC 4180, so an inch mark or unclosed quote affects only its line.
+    `ends` holds all newline positions, and `is_whole` means that the last record is complete. A quote opens a
+    value only at its start and must close as in RFC 4180, so an inch mark or unclosed quote affects only its
+    line.
     """
     quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
     before = np.searchsorted(quotes, ends)

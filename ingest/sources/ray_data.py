@@ -59,8 +59,8 @@ class RayDataParquetReader(ColumnarReader):
     ) -> None:
         if importlib.util.find_spec("pandas") is None:
             raise SourceSpecError(
-                "read_with: ray_data needs Ray Data on every machine; install trilith[data], or remove "
-                "read_with"
+                "read_with: ray_data needs Ray Data on every machine; install Trilith with the 'data' "
+                "extra, or remove read_with"
             )
         super().__init__(_DistributedTable, select, chunk_rows)
 
@@ -122,7 +122,6 @@ def _tables(
 
 
 def _shares(groups: list[_Group]) -> list[list[int]]:
-    """Split the row group numbers into tasks of up to _TASK_BYTES."""
     shares: list[list[int]] = [[]]
     size = 0
     for group in groups:

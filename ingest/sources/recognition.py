@@ -1,4 +1,4 @@
-"""Matching of files to partitions, as known files, copies of other files, or new files."""
+"""Matching of a source's files to partitions by content, which detects renamed, copied and new files."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _MOST_COMPARED = 8
 
 @dataclass(frozen=True, slots=True)
 class FileHead:
-    """A summary of a file's head. `known` lists the partitions that it may be, best match first.
+    """A file's first bytes, and the known partitions that they match.
 
-    cut: The partitions with this file name of which it may be a truncation.
+    known, cut: The matching partitions, best first, and those that match if the file was truncated.
     """
 
     file: KnownFile
@@ -61,7 +61,7 @@ class KnownPartitions:
         return [partition for partition, _ in self._by_file.get(name, ())]
 
     def look(self, file: DataFile, head: bytes) -> FileHead:
-        """Compare a file's head with all known partitions."""
+        """Find the known partitions that match a file's first bytes, `head`."""
         beginnings = Fingerprint.of_beginnings(head, self._lengths)
         fitting = [
             partition
@@ -85,10 +85,9 @@ class KnownPartitions:
 def name_partitions(
     looks: Sequence[FileHead], known: KnownPartitions
 ) -> tuple[Mapping[str, KnownFile], list[str]]:
-    """Return the files by partition name, and notes for the user.
+    """Assign a partition name to each file. Return the files by name, and notices for the user.
 
-    Raises MovedError if files were renamed, replaced or deleted meanwhile and must be scanned again.
-    Otherwise a partial copy whose original has since been deleted would count as a new file.
+    Raises MovedError if files were renamed, replaced or deleted during the scan, which must then be repeated.
     """
     notes: list[str] = []
     left = list(_without_copies(looks, notes))

@@ -116,7 +116,7 @@ class Records:
         encoding: str = "utf-8",
         block_bytes: int = BLOCK_BYTES,
     ) -> None:
-        """block_bytes: The read size, which should be small if only the first records are needed."""
+        """Open the file. Use a small read size, `block_bytes`, if only the first records are needed."""
         self._file = file
         self._framing = framing
         self._content = TextContent(file, encoding, block_bytes)
@@ -262,8 +262,6 @@ class Records:
 
 
 class _Pending:
-    """The records of the chunk that is being assembled."""
-
     def __init__(self, partition: str, begin: int) -> None:
         self._partition = partition
         self._begin = begin
@@ -277,7 +275,6 @@ class _Pending:
         self._rejected: list[RejectedRecord] = []
 
     def add(self, cut: _Cut, at: int, until: int) -> None:
-        """Add records [at, until) of cut."""
         offset = self._begin + self.count
         self.count += until - at
         if cut.rejected is not None:
@@ -294,7 +291,6 @@ class _Pending:
         self.n_bytes += len(piece)
 
     def take(self, *, ended: bool = True) -> RecordText:
-        """Return the assembled chunk, and start the next one at its end."""
         end = self._begin + self.count
         offsets = np.concatenate(self._offsets) if self._offsets else np.empty(0, np.int64)
         chunk = RecordText(self._begin, end, b"".join(self._pieces), offsets, self._rejected, ended)
@@ -304,7 +300,7 @@ class _Pending:
 
 
 def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, None, bytes]:
-    """Yield the complete records, and return the rest: an unfinished line, or at most `limit` bytes."""
+    """Yield the complete records in `data`, and return the incomplete text that remains."""
     while True:
         starts, ends, rest_at = _boundaries(data, framing)
         yield from _separate_long(data, starts, ends, framing)

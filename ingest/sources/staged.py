@@ -55,8 +55,10 @@ class StagedSource:
         since_us: int | None = None,
         until_us: Callable[[], int],
     ) -> None:
-        """since_us: The start of history, or None for its first record.
-        until_us: Computes the boundary if no name has it. It may read all history and raise SourceError.
+        """Combine the two sources.
+
+        since_us: The event time at which history starts, or None for its first record.
+        until_us: A function that computes the boundary, unless saved partition names have it. It may be slow.
         """
         self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
         self._event_time = event_time
@@ -94,7 +96,9 @@ class StagedSource:
         )
 
     def of(self, partitions: Sequence[str]) -> StageSource:
-        """Return the stage of these partitions, or the live stage if the list is empty."""
+        """Return the source (history or live) that these partitions belong to, or the live one if none is
+        given.
+        """
         recognise(self, partitions)
         found = stage_of(partitions[0]) if partitions else None
         return self.stage("live" if found is None else found[0])
@@ -116,7 +120,9 @@ class StagedSource:
         return self.of([partition]).read(partition, begin)
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Adopt the boundary from the known names, and pass the names on to their stages."""
+        """Restore the boundary between history and live data from saved partition names, and forward the
+        names.
+        """
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
             found = stage_of(name)
@@ -185,7 +191,7 @@ class StageSource:
         return [staged_name(self.stage, self._until_us, one) for one in self._source.partitions()]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        """Yield the first records unfiltered, because they are used only for a lower bound."""
+        """Yield a partition's first records, including those outside this stage's range of event times."""
         for chunk in preview(self._source, _own(partition)):
             yield chunk.renamed(partition)
 
@@ -242,12 +248,12 @@ class StageSource:
 
 
 def staged(source: Source) -> StagedSource | None:
-    """Return the source if it has stages, or else None."""
+    """Return the source if it combines historical and live data, or else None."""
     return source if isinstance(source, StagedSource) else None
 
 
 def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage | None]:
-    """Return the source to read these partitions from, and its stage if it has stages."""
+    """Return the source that holds these partitions, and "history" or "live" if `source` combines both."""
     both = staged(source)
     if both is None:
         return source, None

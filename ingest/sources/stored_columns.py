@@ -52,7 +52,7 @@ def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]
 
 
 def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
-    """Return whether the path to a member crosses a list or another type that is read whole."""
+    """Return whether a nested field lies inside a list or map, so that its whole column must be read."""
     kind: Any = schema.field(path[0]).type
     for name in path[1:]:
         if not pt.is_struct(kind):
@@ -137,7 +137,7 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
 
 
 def _without_views(kind: Any) -> Any:
-    """Replace the view types that some writers choose, because Arrow cannot sort or take their rows."""
+    """Replace Arrow's string and binary view types, which cannot be sorted, with ordinary types."""
     if pt.is_string_view(kind):
         return pa.large_string()
     if pt.is_binary_view(kind):
@@ -161,7 +161,7 @@ def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:
 
 
 def _member(column: ArrowArray, name: str) -> ArrowArray:
-    """Return a member of every struct, keeping any list nesting, or an entry of every map."""
+    """Extract the field `name` from a column of structs, lists of structs, maps or JSON strings."""
     if is_text(column.type):
         return within_texts(column, name)
     if entry_fields(column.type) is not None and not _is_member(column.type, name):

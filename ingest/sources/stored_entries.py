@@ -89,7 +89,7 @@ def _as_maps(column: Any) -> Any:
 
 
 def typed_value(column: Any) -> ArrowArray:
-    """Unwrap structs with one field per type to the field that is set. Other columns are unchanged."""
+    """Unwrap structs such as {string_value, int_value} to the field that is set. Other columns are unchanged."""
     kind = column.type
     names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]

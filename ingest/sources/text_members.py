@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 
 def with_members(make: Callable[[Sequence[str]], Reader], select: Sequence[str]) -> Reader:
-    """Return a reader of `select`, in which "user.id" may be member id of the JSON objects in user.
+    """Return a reader of the columns `select`, where "user.id" may mean the key id in the JSON column user.
 
-    make: Creates a reader of literal column names, which are null if a file lacks them.
+    make: A function that creates a reader of literal column names, which are null if a file lacks them.
     """
     return TextMembersReader(make, select) if any("." in name for name in select) else make(select)
 
@@ -37,7 +37,7 @@ class TextMembersReader:
         self._select = select
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Return the column names, plus the first records' members if a selected column is missing."""
+        """Return the file's column names. If a selected dotted name is not among them, add nested JSON keys."""
         names = self._reader.columns(file)
         lacking = [name for name in self._select if name not in names]
         head = self._reader.head(file) if any("." in name for name in lacking) else None

@@ -70,7 +70,9 @@ class RelatedFilesReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Return the first records. note_of() extracts any note about renamed columns."""
+        """Return a file's first records. Any warning about renamed columns is attached, for note_of() to
+        read.
+        """
         try:
             chunk = self._reader.head(file)
         except MovedError:
@@ -191,7 +193,7 @@ class RelatedFilesReader:
         return f"{file} is not part of the data set and is skipped: {why}"
 
     def _record(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        """Return a note if the absent columns seem renamed in this or an earlier file. It may be empty."""
+        """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
         times, record = self._renamed.get(absent, (0, ""))
         # Thousands of old files may lack a column, so reopen exponentially fewer of them.
         if not record and (times < _LOOKS or not times & (times - 1)):
@@ -268,7 +270,7 @@ class _Part:
 
 
 def note_of(head: EventChunk) -> str | None:
-    """Return the note about renamed columns from a file's head, if any. The caller must report it."""
+    """Return the warning about renamed columns that is attached to a chunk, if any, for the caller to show."""
     found = (head.columns.schema.metadata or {}).get(_NOTE)
     if found is None:
         return None
@@ -299,7 +301,7 @@ def _letters(name: str) -> str:
 
 
 def _is_value(name: str) -> bool:
-    """Return whether a name is a number, which no header contains."""
+    """Return whether a supposed column name is a number, which suggests that the file has no header."""
     try:
         float(name)
     except ValueError:

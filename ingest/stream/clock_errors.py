@@ -1,7 +1,7 @@
-"""Find the few records of an ordered log whose clock is ahead (ADR 0078).
+"""Detection of records whose event time is wrong because the sender's clock was ahead (ADR 0078).
 
-A clock error is a short run of records that begins with a jump forward, after which the log resumes where it was.
-If the log continues from the new time, the jump is a real gap.
+A clock error is a short run of records whose times jump forward, after which the times return to normal. If
+later records continue from the new time, the jump is treated as a real gap.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
 
 
 def has_jump(times: I64, jump_us: int) -> bool:
-    """Return whether two consecutive times differ by more than jump_us. Without that, no record is corrected."""
+    """Return whether any two consecutive event times differ by more than `jump_us`."""
     return bool((np.abs(np.diff(times)) > jump_us).any())
 
 
@@ -86,7 +86,7 @@ def _jumps(offsets: I64, times: I64, jump_us: int) -> I64:
 
 
 def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
-    """Return how many records after a jump are ahead of the log. `length` precede the first fall."""
+    """Return how many records after a forward time jump have a wrong time, or 0 if the jump seems real."""
     resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
     level = resumed
     if len(before):
@@ -102,7 +102,9 @@ def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
 
 
 def _is_false_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
-    """Return whether the last records of a log, which follow a jump, are more likely an error than a gap."""
+    """Return whether a forward time jump just before the end of a log is more likely a clock error than a
+    gap.
+    """
     if not len(before) or len(last) > _LONGEST_RUN or abs(last[0] - now_us) <= jump_us:
         return False
     level = max(_median(before[-_LEVEL:]), _median(before))

@@ -1,9 +1,10 @@
 """Reading a partition's event times, and replacing implausible ones (ADR 0078).
 
-A single time in the future would expire rows and empty every window. Each time is therefore compared with its
-neighbors in the partition, which gives the same result when the stream is reread. ingest.stream.clock_errors
-finds short runs that are slightly ahead, and implausible_times() finds long bursts that are far ahead. The record
-itself is kept, because a test can be wrong, for example in a log that is sorted by user.
+A single time in the future would expire embeddings and empty every time window. Each time is therefore
+compared with its neighbors in the partition, which gives the same result when the stream is reread.
+ingest.stream.clock_errors finds short runs that are slightly ahead, and implausible_times() finds long bursts
+that are far ahead. Only the time is replaced. The record is kept, because the check can be wrong, for example
+in a log that is sorted by user.
 """
 
 from __future__ import annotations
@@ -59,10 +60,10 @@ _NEVER = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class TimedChunk:
-    """A chunk of one partition with its event times.
+    """A chunk of records from one partition, with their event times.
 
     event_ts_us: Each row's time, which is negative if it is not trusted (see ingest.stream.events.replaced).
-    keys: The merge key of every record in the span, which is the running maximum of the times.
+    keys: For each record, the running maximum of the times, by which partitions are merged in time order.
     """
 
     chunk: EventChunk
@@ -104,9 +105,9 @@ class TimedChunk:
 
 @dataclass(frozen=True, slots=True)
 class TimeContext:
-    """Evidence about event times from outside their partition.
+    """Reference times for deciding whether a partition's event times are plausible.
 
-    now_us, first_times: Return the wall clock, and the first event times of the whole source.
+    now_us, first_times: Functions that return the wall-clock time and the source's first event times.
     """
 
     now_us: Callable[[], int] = lambda: _NEVER
@@ -142,7 +143,7 @@ def timed(
     chunks = (_read(chunk, spec, first_times) for chunk in read(end))
 
     def agree(held: Iterable[Read]) -> bool:
-        """Return whether the records seen so far form one long run, so that none is implausible."""
+        """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
         parts = [part for part in (behind, *(marks for _, marks in held)) if part.shape[1]]
         return max_jump_us is not None and _is_long_run(parts, max_jump_us)
 
@@ -177,7 +178,7 @@ def timed(
 
 
 def _judged(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
-    """Return the checked times of `count` records from index `first`, encoded as in TimedChunk."""
+    """Return the event times of `count` records from index `first`, with untrusted times made negative."""
     own = slice(first, first + count)
     offsets, times, is_counter = around
     corrected = np.empty_like(times)
@@ -191,10 +192,9 @@ def _judged(around: I64, first: int, count: int, max_jump_us: int, context: Time
 
 
 def _is_stray(around: I64, context: TimeContext, *, is_live: bool) -> bool:
-    """Return whether a partition has too few records to justify its future times.
+    """Return whether a very short partition has event times in the future that should not be trusted.
 
-    Such times are trusted only if the whole source starts in the future, as a simulation may. A live stream
-    needs several records to show that.
+    They are trusted if the whole source starts in the future, as a simulation may.
     """
     offsets, times, _ = around
     latest_us = context.now_us() + LEAST_JUMP_US
@@ -249,7 +249,7 @@ def implausible_times(around: I64, first: int, count: int, max_jump_us: int) -> 
 
 
 def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
-    """Return whether these non-empty parts form a run of agreeing times that spans _REACH records."""
+    """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
     _, times, is_counter = np.concatenate(parts, axis=1)
@@ -260,14 +260,14 @@ def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
 
 
 def _kinds(is_counter: I64) -> Sequence[Bool | slice]:
-    """Split count-only rows from examples. A joiner writes them at different delays."""
+    """Return separate selectors for training examples and count-only rows, whose event times lag differently."""
     return (is_counter == 0, is_counter == 1) if is_counter.any() else (slice(None),)
 
 
 def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
-    """Return the latest plausible event time, given the sampled times `witnesses`, int64[..., w].
+    """Return the latest plausible event time, given a sample of nearby times (`witnesses`, int64[..., w]).
 
-    sequence: Times in partition order, which show how ordered it is. Only those up to the median are used.
+    sequence: Nearby times in partition order. The more out of order they are, the later the limit.
     """
     w, s = witnesses.shape[-1], sequence.shape[-1]
     median = np.partition(witnesses, w // 2)[..., w // 2]
@@ -313,9 +313,9 @@ def _read(
 def _with_following(
     chunks: Iterator[Read], reach: int, is_settled: Callable[[Iterable[Read]], bool]
 ) -> Iterator[tuple[Read, Sequence[Read]]]:
-    """Yield each chunk with its lookahead of `reach` records, or fewer once `is_settled` is true.
+    """Yield each chunk together with the following chunks, up to `reach` records ahead.
 
-    An idle live partition does not wait for lookahead.
+    Reading ahead stops early if `is_settled` returns True or a live partition has no new records.
     """
     held: deque[Read] = deque()
     is_open, failure = True, None

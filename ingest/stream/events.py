@@ -106,7 +106,7 @@ def quiet_chunk(partition: str, end: int, *, is_silent: bool = False) -> EventCh
 def lost_chunks(
     partition: str, begin: int, end: int, columns: Sequence[str] = ()
 ) -> Iterator[EventChunk]:
-    """Yield chunks without rows that cover offsets whose records are deleted or never existed."""
+    """Yield empty chunks that advance the offset from `begin` to `end`, past deleted or missing records."""
     nothing = (
         pa.RecordBatch.from_pydict({name: pa.nulls(0) for name in columns})
         if columns
@@ -179,10 +179,7 @@ def why_unread(source: Source) -> str | None:
 
 
 class ReadFailures:
-    """A thread-safe callable that reports why parts of a source cannot be read in this process.
-
-    A failed partition stays unread until begin() is called.
-    """
+    """A thread-safe record of a source's read errors. Call it to get the current error text, or None."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -254,7 +251,7 @@ def retained(source: Source) -> RetainingSource | None:
 
 
 def recognise(source: Source, known: Collection[str]) -> list[str]:
-    """Make a source use the known partition names, if it identifies partitions by content."""
+    """Give a source the partition names from earlier runs, if it can match them. Return notices for the user."""
     return source.recognise(known) if isinstance(source, ContentAddressedSource) else []
 
 
@@ -298,7 +295,7 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
 
 
 def only_counted(columns: pa.RecordBatch) -> Bool | None:
-    """Mark the rows that only update statistics and are not trained on. Return None if the stream has no such marks."""
+    """Return a mask of the rows that only update count features, or None if the stream has no such rows."""
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
@@ -306,7 +303,7 @@ def only_counted(columns: pa.RecordBatch) -> Bool | None:
 
 
 def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
-    """Mark the rows whose counting mode is `how`."""
+    """Return a mask of the rows whose "tally" column equals `how` (NOT, SHOWN or ACTED)."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

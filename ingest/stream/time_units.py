@@ -1,6 +1,6 @@
-"""Detection of event times that are written in a larger unit than the job declares.
+"""Detection of event times in the wrong unit, such as seconds in a column declared as milliseconds.
 
-Seconds that are read as milliseconds fall in January 1970. The opposite mistake gives no valid time at all.
+Such times fall in January 1970. The opposite mistake gives no valid time at all.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ FIELD_ID = b"PARQUET:field_id"
 
 @dataclass(frozen=True, slots=True)
 class _Binding:
-    """A column's binding to one file. If the file has no `stored` field for it, all rows have `value`."""
+    """The mapping of a table column to a field of one file. If `stored` is None, every row has `value`."""
 
     column: Column
     stored: Any = None
@@ -110,7 +110,7 @@ class MappedTable:
 
 
 def _stored_path(bound: Mapping[str, _Binding], path: ColumnPath) -> ColumnPath:
-    """Translate a path as far as it leads through structs that the file has."""
+    """Translate a column path from the table's names to the file's, stopping at a field that the file lacks."""
     binding = bound.get(path[0]) if path else None
     if binding is None or binding.stored is None:
         return ()

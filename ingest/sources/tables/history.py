@@ -1,4 +1,4 @@
-"""The commits of a table, loaded on demand, and the commits that added and removed each file."""
+"""The commit history of a Delta or Iceberg table, loaded on demand and indexed by data file."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 class CommitHistory:
-    """A table's commits by index, with 0 as the newest. Not thread-safe.
+    """A Delta or Iceberg table's commits by index, with 0 as the newest. Not thread-safe.
 
-    The last commit represents all expired commits. It adds the files that are older than the log, and removes
-    the trained files that the log does not mention and that are still in storage.
+    The last entry is a synthetic commit that summarizes all commits that have expired from the table's log.
 
-    position: Returns how many records of a file were trained on, or None if it was never read.
+    position: A function that returns how many records of a file were trained on, or None if it was never
+        read.
     """
 
     def __init__(self, table: LakeTable, position: Callable[[str], int | None]) -> None:
@@ -36,14 +36,16 @@ class CommitHistory:
         return self._commits[index]
 
     def indexes(self) -> Iterator[int]:
-        """Yield the index of every commit. Raises SourceError if the log cannot be read, as all methods do."""
+        """Yield the index of every commit, newest first. Raises SourceError if the table's log cannot be
+        read.
+        """
         for index in count():
             if index == len(self._commits) and not self._load():
                 return
             yield index
 
     def is_before_log(self, index: int) -> bool:
-        """Return whether this is the commit that stands for all expired ones."""
+        """Return whether `index` is the synthetic commit that summarizes all expired commits."""
         return self._is_complete and index == len(self._commits) - 1
 
     def origin(self, name: str, after: int = -1) -> int | None:
@@ -51,7 +53,7 @@ class CommitHistory:
         return self._find(lambda: self._added.get(name, {}), after)
 
     def removal(self, name: str) -> tuple[int, TableFile] | None:
-        """Find the newest commit that removed a file, and the file."""
+        """Return the index of the newest commit that removed a file, and the file's metadata, or None."""
         index = self._find(lambda: self._removed.get(name, {}), -1)
         return None if index is None else (index, self.described(self._removed[name][index], index))
 
@@ -123,7 +125,7 @@ class CommitHistory:
 
 
 def _by_partition(commit: Commit) -> Sequence[Commit]:
-    """Split a commit that copies rows within partitions, so that each partition is examined on its own."""
+    """Split a commit that only rewrites existing rows into one commit per table partition, if possible."""
     if not commit.only_copies or len({one.layout for one in (*commit.added, *commit.removed)}) != 1:
         return [commit]
     groups: dict[Hashable, tuple[list[TableFile], list[TableFile]]] = defaultdict(lambda: ([], []))

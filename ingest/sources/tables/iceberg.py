@@ -65,10 +65,10 @@ def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable
 
 
 class _Table:
-    """An adapter for a table's metadata, and the FileIO through which pyiceberg reads its manifests.
+    """An adapter from pyiceberg's table metadata to LakeTable. It also serves as pyiceberg's FileIO.
 
-    copy: The folder in which the metadata was found. A copied or moved table's metadata still has the
-        original paths, so a subfolder is read from the copy if its first requested file is there.
+    copy: The folder in which the metadata was found. Files are looked up there first, because the metadata of
+        a copied or moved table still has the original paths.
     """
 
     def __init__(self, metadata: Any, copy: Folder | None) -> None:
@@ -139,7 +139,7 @@ class _Table:
         )
 
     def _constants(self, file: Any) -> Constants:
-        """Return the values of identity partitions, which imported files need not hold."""
+        """Return a data file's identity partition values, which the file itself may not contain as columns."""
         from pyiceberg.transforms import IdentityTransform
 
         found = {}
@@ -211,7 +211,7 @@ class _Table:
         )
 
     def _commits(self) -> Iterator[Commit]:
-        """Yield commits, newest first. An append and the delete before it are one commit if one transaction made both."""
+        """Yield the table's commits, newest first, merging a delete and an append from the same transaction."""
         times = [one.timestamp_ms for one in self._metadata.metadata_log]
         append: Commit | None = None
         append_ms = 0

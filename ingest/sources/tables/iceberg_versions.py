@@ -1,4 +1,4 @@
-"""Choose the current metadata file of an Iceberg table that is named only by its folder."""
+"""Selection of an Iceberg table's current metadata file when only its folder is known, without a catalog."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class _Version:
     earlier: Mapping[str, int]
 
     def supersedes(self, other: _Version) -> bool:
-        """Return whether an older file of the same table cannot be current."""
+        """Return whether this metadata file replaces `other`, an older metadata file of the same table."""
         return (
             other.name in self.earlier
             or _number(other.name) < _number(self.name)
@@ -81,7 +81,7 @@ def current_metadata(filesystem: Any, folder: str) -> str:
 
 
 def _hinted(filesystem: Any, log: str, names: list[str]) -> str | None:
-    """Return the file that version-hint.text names. A plain number is left from before a catalog took over."""
+    """Return the metadata file named in version-hint.text, or None if there is no such file."""
     path = f"{log}/version-hint.text"
     hint = filesystem.cat_file(path).decode().strip() if filesystem.isfile(path) else None
     return next((name for name in names if name in (hint, f"{hint}.metadata.json")), None)

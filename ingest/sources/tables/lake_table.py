@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column of a table, or a nested field.
+    """A column or nested field of a Delta or Iceberg table.
 
-    stored_names: its names in files without field IDs; None if they cannot be known.
-    field_id: identifies it in files with field IDs; None: only names do.
-    children: the fields of a struct, the element of a list, or the key and value of a map.
-    default: its value in files that lack it.
+    stored_names: The column's names in data files without field IDs, or None if they are unknown.
+    field_id: The column's ID in data files with field IDs, or None to match by name only.
+    children: The fields of a struct, the element of a list, or the key and value of a map.
+    default: The value to use for files that lack the column.
     """
 
     name: str
@@ -103,7 +103,7 @@ class LakeTable:
         return pa.schema([(one.name, one.type) for one in self.columns])
 
     def lacking(self, names: Sequence[str]) -> list[str]:
-        """Return the names that are not columns of the table and cannot be nested in one."""
+        """Return the names in `names` that are neither columns of the table nor possible nested fields."""
         fields: Any = self.schema
         return [name for name in names if locate(fields, name) is None]
 

@@ -83,10 +83,10 @@ def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool |
 
 
 def table_around(url: str, columns: Sequence[str]) -> LakeTable | None:
-    """Open the Iceberg table whose folder `data` is at a URL, as SageMaker names its offline stores.
+    """Open the Iceberg table that contains the folder `data` at `url`, as in a SageMaker offline store.
 
-    Return None if there is none. Also return None, with a warning, if the library is missing or the table lacks one of
-    the columns. Raises SourceSpecError for a table that cannot be read.
+    Returns None if there is no such table. Also returns None, with a warning, if pyiceberg is missing or the
+    table lacks one of `columns`. Raises SourceSpecError if the table cannot be read.
     """
     folder, _, name = url.rstrip("/").rpartition("/")
     if name != ICEBERG_DATA or not folder:
@@ -121,7 +121,9 @@ def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]
     try:
         yield
     except ImportError as error:
-        raise SourceSpecError(f"{shown}; to read it, install the extra trilith[{extra}]") from error
+        raise SourceSpecError(
+            f"{shown}; to read it, install Trilith with the '{extra}' extra"
+        ) from error
     except Exception as error:
         # The libraries raise errors of many kinds.
         reason = redacted(str(error) or type(error).__name__, *secrets).rstrip(".")
@@ -131,7 +133,7 @@ def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]
 
 
 def _holds_only_iceberg_data(filesystem: Any, root: str) -> bool:
-    """Detect a table that keeps its metadata elsewhere: only a folder `data`, with field IDs in its files."""
+    """Return whether a folder holds the data files of an Iceberg table but not its metadata."""
     data = f"{root}/{ICEBERG_DATA}"
     if not filesystem.isdir(data) or len(filesystem.ls(root, detail=False)) != 1:
         return False

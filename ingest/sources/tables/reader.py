@@ -1,4 +1,4 @@
-"""Read the data files of a table under its schema, and skip rows without changing the offsets of others."""
+"""Readers for the data files of Delta and Iceberg tables, which can skip rows without shifting offsets."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ class MaskedFile(DataFile):
 
 
 class LakeTableReader:
-    """A reader of MaskedFiles that marks the rows to skip, for without_skipped().
+    """A reader of table files that flags the rows to skip. without_skipped() removes them later.
 
-    The rows stay, because a sorting reader must assign the same offsets whichever are skipped.
+    Removing them here would change the offsets that a sorting reader assigns to the other rows.
     """
 
     def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
@@ -131,7 +131,7 @@ class LakeRows:
         return np.concatenate([np.empty(0, np.uint64), *map(row_hashes, batches)])
 
     def until(self, file: TableFile, event_time: EventTimeSpec, until_us: int) -> Bool:
-        """Mark the rows whose event time is valid and not after until_us."""
+        """Return a mask of the file's rows whose event time is valid and not after `until_us`."""
         found = [np.empty(0, np.bool_)]
         for batch in self.read(file, [event_time.column]):
             rows = InputRows(batch, np.empty(0, np.int64))

@@ -1,4 +1,4 @@
-"""Find the rows of a table's files that were already trained on in the files they replaced (ADR 0083)."""
+"""Detection of already trained rows in table files that were rewritten, as by compaction (ADR 0083)."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Ancestry:
-    """The sources of the rows that some commits added.
+    """The commits and files from which the rows of a rewritten file came.
 
-    commits: their indexes and those of the rewrites before them, oldest first.
-    old: files whose rows count as trained on. new: files whose rows do not.
+    commits: The indexes of the commits, oldest first.
+    old, new: The source files whose rows were trained on, and those whose rows were not.
     """
 
     commits: list[int] = field(default_factory=list)
@@ -35,11 +35,12 @@ class _Ancestry:
 
 
 class Rewrites:
-    """A tracker of rows across a table's commits. Not thread-safe. All methods raise SourceError.
+    """A tracker of which rows were already trained on when a table's files are rewritten. Not thread-safe.
 
-    A partly read file that was replaced counts as trained on, because unfinished() has it read to its end.
+    A partly read file that was replaced counts as trained on, because the rest of it is read first.
 
-    position: Returns how many records of a file were trained on, or None if it was never read.
+    position: A function that returns how many records of a file were trained on, or None if it was never
+        read.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class Rewrites:
         self._masks: dict[int, Mapping[str, Bool]] = {}
 
     def inherited(self, name: str, after: int = -1) -> Mask:
-        """Mark a file's rows that come from trained files. `after` is the commit that removed it."""
+        """Return a mask of a file's rows that were already trained on in the files that it replaced."""
         index = self.history.origin(name, after)
         if index is None:
             return False
@@ -87,7 +88,9 @@ class Rewrites:
         return ~np.isin(self._rows.hashes(file, is_updated), kept)
 
     def unfinished(self) -> Iterator[tuple[TableFile, int]]:
-        """Yield each replaced file that a run has begun and not finished, and the commit that removed it."""
+        """Yield each replaced file that was only partly trained on, with the index of the commit that removed
+        it.
+        """
         for index in self.history.indexes():
             for removed in self.history[index].removed:
                 position = self._position(removed.partition)
@@ -100,9 +103,10 @@ class Rewrites:
                     yield file, index
 
     def untraceable(self, name: str, *, has_lost_files: bool) -> set[str] | None:
-        """Check whether inherited() is exact for a live file. If not, return the files that were read before it.
+        """Return None if a file's already trained rows can be identified exactly, or else its trained source
+        files.
 
-        has_lost_files: whether files that were trained on are neither in the log nor in storage.
+        has_lost_files: Whether some files that were trained on are neither in the table's log nor in storage.
         """
         index = self.history.origin(name)
         if index is None:
@@ -146,14 +150,16 @@ class Rewrites:
         return read == sum(one.records or -read for one in commit.added)
 
     def _source(self, file: TableFile, removed_at: int) -> bool | int:
-        """Return whether the rows of a removed file were trained on, or the index of the commit that decides it."""
+        """Return True if a removed file was trained on, or else the index of the commit that added it, or
+        False.
+        """
         if self._is_trained(file, removed_at):
             return True
         index = self.history.origin(file.partition, removed_at)
         return False if index is None else index
 
     def _upstream(self, index: int, follow: Callable[[int], bool]) -> list[int]:
-        """List a commit and the commits that its rows came through, oldest first."""
+        """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
         found, stack = {index}, [index]
         while stack:
             one = stack.pop()
@@ -169,7 +175,7 @@ class Rewrites:
         return source if isinstance(source, bool) else self._uniform[source]
 
     def _classify(self, index: int) -> None:
-        """Decide from the log alone which commits added only old rows, or only new rows."""
+        """Record which commits added only already trained rows, or only new rows, using only the table's log."""
         if index in self._uniform:
             return
         for one in self._upstream(index, lambda other: other not in self._uniform):
@@ -194,7 +200,9 @@ class Rewrites:
         return all(self.exists(file) for one in commits for file in (*one.removed, *one.added))
 
     def _by_content(self, index: int) -> Mapping[str, Bool]:
-        """Match the added rows with the removed ones. Of identical rows, as many stay new as were new."""
+        """Return a mask of the already trained rows in each file that a commit added, by comparing row
+        hashes.
+        """
         commit = self.history[index]
         old, new = [], []
         for file in commit.removed:
@@ -212,7 +220,9 @@ class Rewrites:
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
     def _by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
-        """Mark the rows that cannot be new, by the row counts and column bounds in the log."""
+        """Return a mask of the already trained rows in each added file, using row counts and min/max
+        statistics.
+        """
         commits = [self.history[one] for one in ancestry.commits]
         inserted = _total([one.inserted for one in commits])
         new_rows = _total([inserted, *(file.records for file in ancestry.new)])

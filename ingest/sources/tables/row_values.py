@@ -29,7 +29,7 @@ def row_hashes(rows: pa.RecordBatch) -> U64:
 
 
 def among(hashes: U64, pool: U64) -> Bool:
-    """Mark the hashes that occur in a pool. A value that the pool holds n times marks its first n occurrences."""
+    """Return a mask of the hashes found in `pool`. A value that is in `pool` n times matches at most n times."""
     order = np.argsort(hashes, kind="stable")
     ordered, pool = hashes[order], np.sort(pool)
     occurrence = np.arange(len(ordered)) - np.searchsorted(ordered, ordered)
@@ -41,13 +41,13 @@ def among(hashes: U64, pool: U64) -> Bool:
 
 
 def has_bounds(kind: pa.DataType) -> bool:
-    """Return whether statistics of this type are used. Those of floats are not: they may omit NaN."""
+    """Return whether min/max statistics are reliable for a type. Float statistics are not, as they omit NaN."""
     checks = (pt.is_integer, pt.is_date, pt.is_timestamp, pt.is_string, pt.is_large_string)
     return any(check(kind) for check in checks)
 
 
 def common_bounds(files: Sequence[TableFile]) -> Bounds:
-    """Return bounds that hold for all files."""
+    """Return each column's minimum and maximum over all files, if every file has statistics for the column."""
     each = [file.bounds() for file in files]
     return {
         name: (min(one[name][0] for one in each), max(one[name][1] for one in each))
@@ -57,7 +57,7 @@ def common_bounds(files: Sequence[TableFile]) -> Bounds:
 
 
 def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
-    """Mark the rows that a file with these bounds could hold."""
+    """Return a mask of the rows whose values lie within the given minimum and maximum of each column."""
     inside = np.ones(rows.num_rows, np.bool_)
     for name, (low, high) in bounds.items():
         values = _plain(rows[name])
@@ -70,7 +70,6 @@ def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
 
 
 def _plain(array: Any) -> Any:
-    """Convert an array to the widest type of its kind."""
     kind = array.type
     if isinstance(kind, pa.BaseExtensionType):
         return _plain(array.storage)

@@ -1,4 +1,4 @@
-"""A source whose partitions are the data files of a table, and which yields each row once across rewrites."""
+"""A source that reads a Delta or Iceberg table and yields each row once, even if files are rewritten."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ _BEYOND = 1 << 60
 
 
 class TableSource:
-    """A source over a table's data files, identified by names that the table never reuses. Thread-safe.
+    """A source with one partition per data file of a Delta or Iceberg table. Thread-safe.
 
     select, opener: The columns to read, and the decoder of a Parquet file.
-    ordered: Wraps the reader if files must be sorted.
-    reopen: Loads the table's current version if another process assigns a file that is newer than `table`.
+    ordered: A function that wraps the reader if files must be sorted.
+    reopen: A function that reloads the table, called if a requested file is newer than `table`.
     """
 
     def __init__(
@@ -161,7 +161,9 @@ class TableSource:
         )
 
     def _mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
-        """Mark the rows to skip, apart from those that the current version marks as deleted."""
+        """Return a mask of the rows to skip because they were already trained on or were deleted in a
+        rewrite.
+        """
         mask: Mask = False
         if (after := _AFTER.search(partition)) and self._event_time is not None:
             mask = self._rows.until(file, self._event_time, int(after[1]))
@@ -189,7 +191,9 @@ class TableSource:
         return sorted(found)
 
     def _check_untraceable(self, newest_us: int) -> None:
-        """Handle files whose old rows cannot be matched: separate them by event time if the counts agree, or warn."""
+        """Handle rewritten files whose source files are gone: skip trained rows by event time if possible, or
+        warn.
+        """
         history = self._rewrites.history
         lost = {name for name in self._gone if not any(map(history.removal, _file_names(name)))}
         files, sources = [], set[str]()

@@ -198,5 +198,5 @@ def test_a_library_that_is_missing_is_told_with_its_extra(
 ) -> None:
     monkeypatch.setitem(sys.modules, library, None)
     monkeypatch.delitem(sys.modules, "trilith.ingest.kafka.avro", raising=False)
-    with pytest.raises(SourceSpecError, match=r"install the extra trilith\[registry\]"):
+    with pytest.raises(SourceSpecError, match=r"install Trilith with the 'registry' extra"):
         opened(cluster, f"http://{rejecting()}", [], payload=payload)

@@ -209,4 +209,4 @@ def test_who_has_read_the_folder_data_as_plain_files_goes_on(
     monkeypatch.setitem(sys.modules, "pyiceberg.table.metadata", None)
     assert len(keys_read(plan_of(tmp_path, offline_store))) == 251
     assert "is read as plain files" in caplog.text
-    assert "trilith[iceberg]" in caplog.text
+    assert "install Trilith with the 'iceberg' extra" in caplog.text

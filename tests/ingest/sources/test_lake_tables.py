@@ -145,8 +145,11 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("log", "told"),
     [
-        ("_delta_log/0.json", "is a Delta table.* install the extra trilith.delta."),
-        ("metadata/v1.metadata.json", "is an Iceberg table.* install the extra trilith.iceberg."),
+        ("_delta_log/0.json", "is a Delta table.* install Trilith with the 'delta' extra"),
+        (
+            "metadata/v1.metadata.json",
+            "is an Iceberg table.* install Trilith with the 'iceberg' extra",
+        ),
         (".hoodie/hoodie.properties", "is a Hudi table.* export the training data to plain"),
     ],
 )

@@ -133,7 +133,7 @@ def test_off_a_cluster_it_says_what_to_do(folder: Path, monkeypatch: pytest.Monk
     with pytest.raises(SourceError, match="add --cluster, or remove read_with"):
         next(iter(files(folder, RayDataParquetReader()).read("a.parquet", 0)))
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    with pytest.raises(SourceSpecError, match=r"install trilith\[data\]"):
+    with pytest.raises(SourceSpecError, match=r"install Trilith with the 'data' extra"):
         RayDataParquetReader()
 
 
