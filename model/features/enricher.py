@@ -182,8 +182,11 @@ class Enrichment:
         results = []
         for enricher, due in self._steps:
             if due:
-                keys |= {one.table: one.keys(examples) for one in due}
-                rows |= pull({one.table: keys[one.table].fids for one in due})
+                wanted = {}
+                for one in due:
+                    own = keys[one.table] = one.keys(examples)
+                    wanted[one.table] = own.fids
+                rows.update(pull(wanted))
             found = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
             if found is not None:
                 results.append((enricher, found))

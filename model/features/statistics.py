@@ -131,6 +131,10 @@ class Statistics(Enricher):
         return WindowedCounters(1 + len(self.labels), self.windows_s, self.numbers)
 
     @property
+    def width(self) -> int:
+        return self.rule.width
+
+    @property
     def features(self) -> tuple[Statistic, ...]:
         return self.inputs
 
@@ -143,7 +147,7 @@ class Statistics(Enricher):
         own = {slots[one.of[0]] for one in self.counted if len(one.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
         each = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
-        return state_table(self.table, self.rule.width, self.rule, each)
+        return state_table(self.table, self.width, self.rule, each)
 
     @cached_property
     def depend_on_slate(self) -> bool:
@@ -165,7 +169,8 @@ class Statistics(Enricher):
     def keys(self, examples: Examples) -> Keys:
         fids = np.empty((1 + len(self._plain), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for out, one in zip(fids[1:], self._plain, strict=True):
+        for at, one in enumerate(self._plain, 1):
+            out = fids[at]
             # In serving, a column may have a single ID for all candidates.
             out[:] = examples.columns[one.of[0]].fids
             for name in one.of[1:]:
