@@ -154,7 +154,7 @@ class JoinEntries:
         number[live] = np.arange(len(live), dtype=np.int32)
         for name in ("low", "high", "shown_us", "due_us", "segments", "places"):
             setattr(self, name, _kept(getattr(self, name), live, size))
-        for name in ("told", "tallied", "phase"):
+        for name in ("reported", "tallied", "phase"):
             setattr(self, name, _kept(getattr(self, name), live, size))
         self._heads = np.full(size, -1, np.int32)
         self.used = len(live)
