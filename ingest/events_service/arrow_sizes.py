@@ -60,7 +60,6 @@ def check_batch(batch: pa.RecordBatch) -> None:
 
 
 def _text_bytes(column: Any) -> int:
-    """Return the size of a column's strings after shared values are expanded."""
     kind = column.type
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
         # Each view is 16 bytes and starts with its length.
@@ -113,7 +112,6 @@ def _declared_bytes(message: Any) -> int:
 
 
 def _field(data: memoryview, table: int, number: int) -> int:
-    """Return the position of a field in a flatbuffer table, or 0 if the field is absent."""
     (back,) = struct.unpack_from("<i", data, table)
     vtable = table - back
     (size,) = struct.unpack_from("<H", data, vtable)

@@ -245,7 +245,6 @@ def _holder(records: pa.RecordBatch, name: str) -> str | None:
 
 
 def _missing(records: pa.RecordBatch, name: str) -> Bool:
-    """Return bool[n], whether a field is absent, null or an empty string."""
     holder = _holder(records, name)
     if holder is None:
         return np.ones(records.num_rows, np.bool_)

@@ -163,7 +163,6 @@ class Sender:
         return items
 
     def _sent(self, items: Sequence[Item]) -> tuple[int, str]:
-        """Send the items, and return the number of lost records and the reason."""
         if not items:
             return 0, ""
         batches = [one for one in items if isinstance(one, pa.RecordBatch)]

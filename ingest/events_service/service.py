@@ -135,7 +135,6 @@ class EventsService(pb_grpc.EventsServicer):
 
     @contextmanager
     def _serving(self, context: grpc.ServicerContext) -> Iterator[None]:
-        """Convert an exception to the call's gRPC status."""
         try:
             yield
         except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:

@@ -185,7 +185,6 @@ class _Actions:
         self.times_us: I64 = np.empty(_FEWEST, np.int64)
 
     def add(self, owners: I32, labels: U8, values: F64, times_us: I64) -> int:
-        """Append actions and return the index of the first."""
         begin, self.used = self.used, self.used + len(owners)
         if self.used > len(self.owners):
             self._resize(slice(0, begin), self.used + self.used // 2)

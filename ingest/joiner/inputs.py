@@ -246,7 +246,6 @@ class JoinInputs:
         return reached_us + passed_us - self._lateness_us
 
     def _look(self) -> None:
-        """Start reading new partitions."""
         self._polled_at_s = self._clock.monotonic_s()
         for stream, source in self._sources.items():
             for name in source.partitions():
@@ -288,7 +287,6 @@ class JoinInputs:
         return StreamChunk(one.stream, chunk if shared is None else shared.own(chunk))
 
     def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Poll]:
-        """Yield a partition's chunks, polling a live source as needed. Runs in a prefetch thread."""
         taken_us = self.newest_us
         for chunk in source.read(partition, begin):
             if self._is_closed:

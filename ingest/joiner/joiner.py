@@ -209,7 +209,6 @@ class Joiner:
         return shown, new, entries
 
     def _first_of_each(self, entries: I32) -> I64:
-        """Return the index of the first occurrence of each entry that has no impression yet."""
         new = np.flatnonzero(self._entries.shown_us[entries] == NOT_SHOWN)
         own, places = entries[new], self._entries.places
         # With repeated indices, NumPy keeps the last value assigned.
@@ -399,13 +398,11 @@ class Joiner:
     def _examples(
         self, entries: I32, chosen: ChosenActions, reported: Bool, *, corrects: bool
     ) -> pa.RecordBatch:
-        """Return the entries' impressions with their labels, which are null where `reported` is False."""
         table = self._entries
         rows = self.segments.take(table.segments[entries], table.places[entries])
         return examples_of(rows, self.spec, chosen, reported, corrects=corrects)
 
     def _end(self, entries: I32) -> None:
-        """Mark impressions as finished, and release their rows."""
         table = self._entries
         table.phase[entries] = ENDED
         self._written.add(table.low[entries], table.shown_us[entries])

@@ -222,7 +222,6 @@ class JoinerProcess:
         self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
 
     def _keep(self) -> None:
-        """Let the streams delete the records that are no longer needed."""
         self._kept_s = self._clock.monotonic_s()
         for name, source in self._sources.items():
             keeper = retained(source)

@@ -193,7 +193,6 @@ class JoinStore:
 
     @contextmanager
     def _reading(self) -> Iterator[Any]:
-        """Yield a read-only transaction. Raises JoinStoreError if the data is corrupt."""
         try:
             with self._environment.begin() as transaction:
                 yield transaction
@@ -361,7 +360,6 @@ class JoinStore:
         )
 
     def _older(self, oldest_us: int, newest: int) -> list[tuple[bytes, int]]:
-        """Return the expired keys and actions, except those of the newest segment, which may grow."""
         return [
             place
             for place, newest_us in self._newest_us.items()

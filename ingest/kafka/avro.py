@@ -156,7 +156,6 @@ class _Types:
         return {**schema, **inner}
 
     def _observe(self, schema: Any, namespace: str) -> None:
-        """Register the named types of a schema."""
         if isinstance(schema, list):
             for one in schema:
                 self._observe(one, namespace)

@@ -51,7 +51,6 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
 
 
 def _murmur2(keys: Sequence[bytes]) -> U32:
-    """Hash keys of equal length."""
     length = len(keys[0])
     padding = bytes(-length % 4)
     words = np.frombuffer(padding.join(keys) + padding, "<u4").reshape(len(keys), (length + 3) // 4)

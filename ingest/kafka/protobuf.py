@@ -94,7 +94,6 @@ class ProtobufDecoder:
         return any(one.has(column) for one in self._roots)
 
     def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
-        """Add a file to the pool, after the files that it imports."""
         self._files[name] = file
         for other in file.dependency:
             if other not in self._files:
@@ -263,7 +262,6 @@ def _built_in(name: str) -> Any:
 
 
 def _free_form(message: Any, room: ValueBudget, depth: int) -> Any:
-    """Convert a Struct, ListValue or Value to its JSON equivalent."""
     _descend(room, depth, 1)
     name = message.DESCRIPTOR.name
     if name == "Struct":

@@ -371,7 +371,6 @@ class KafkaTopicSource:
                     self._names[number] = f"{self._topic.topic}/{number}{suffix}"
 
     def _select(self, numbers: Sequence[int]) -> Sequence[int]:
-        """Choose which of the topic's partitions to read."""
         return numbers
 
     def _bounds(self, number: int) -> tuple[int, int]:
@@ -385,7 +384,6 @@ class KafkaTopicSource:
             ) from error
 
     def _parsed(self, partition: str) -> tuple[int, int]:
-        """Parse a partition name into its number and the offset at position 0."""
         found = _PARTITION.fullmatch(partition)
         if found is None:
             raise SourceError(

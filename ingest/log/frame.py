@@ -137,7 +137,6 @@ def next_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
 
 
 def _size(block: memoryview, at: int, file: str, position: int) -> int:
-    """Return a frame's size from its header. Raises CorruptSegmentError if the header is invalid."""
     magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, at)
     if magic != MAGIC:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")

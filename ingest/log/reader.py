@@ -262,7 +262,6 @@ class _SegmentFile:
         return decode_records(frame.body, schema)
 
     def can_read(self, frame: Frame) -> bool:
-        """Return whether the schema of a frame's records is intact."""
         try:
             self.records(frame)
         except CorruptSegmentError:

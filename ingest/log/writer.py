@@ -333,7 +333,6 @@ class LogWriter:
             logger.info("deleted %s; the log now starts at record %d", segment.path, one.end)
 
     def _alone(self, do: Callable[[], None]) -> None:
-        """Run a function while no append is running. Raises LogWriteError."""
         chore = _Chore(do)
         self._turns.take(chore)
         if chore.error is not None:
@@ -368,7 +367,6 @@ def _full(segment: Segment, after: Segment) -> FullSegment:
 
 
 def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
-    """Return how many waiting items form a group: one maintenance task, or appends up to a size limit."""
     count = size = 0
     for one in waiting:
         if isinstance(one, _Chore) or size >= _MOST_GROUP_BYTES:

@@ -296,7 +296,6 @@ def unreadable(file: DataFile, at: int, error: Exception) -> SourceError:
 
 
 def _as_utf8(decoder: codecs.IncrementalDecoder, data: bytes, *, final: bool = False) -> bytes:
-    """Transcode to UTF-8. Lone surrogates become invalid UTF-8 bytes."""
     try:
         return decoder.decode(data, final).encode("utf-8", "surrogatepass")
     except UnicodeDecodeError as error:

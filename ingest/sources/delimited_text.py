@@ -177,7 +177,6 @@ class RecordParser:
         return data.decode(self._encoding).encode()
 
     def _forbidden(self, text: bytes) -> str | None:
-        """Return why a text cannot be parsed safely, or None if it can."""
         if b"\0" in text:
             return "NUL byte"
         if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:

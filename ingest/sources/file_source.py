@@ -139,7 +139,6 @@ class FileSource:
             yield from read(self._file(partition, begin))
 
     def _request(self, partition: str, question: Callable[[DataFile], _Response]) -> _Response:
-        """Call a function on a partition's file, finding the file again if it was renamed."""
         try:
             return question(self._file(partition, 0))
         except MovedError:

@@ -253,7 +253,6 @@ def _shown(url: str) -> str:
 
 
 def _printable(name: str) -> str:
-    """Escape a name's non-UTF-8 bytes, so that it can be stored and printed."""
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 

@@ -141,7 +141,6 @@ def _text(value: Any) -> str | None:
 
 
 def _within(value: Any) -> str | None:
-    """Format a nested value that JSON has no type for."""
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     return text_of(value) if isinstance(value, datetime) else str(value)

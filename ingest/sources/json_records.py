@@ -213,7 +213,6 @@ def _decoder(encoding: Encoding, kind: type) -> Callable[[bytes], Any]:
 
 
 def _ends(name: str) -> list[int]:
-    """Return the lengths of a dotted name and of its prefixes, longest first."""
     return [len(name), *(i for i in range(len(name) - 1, -1, -1) if name[i] == ".")]
 
 

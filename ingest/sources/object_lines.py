@@ -96,7 +96,6 @@ class ObjectLines:
             yield lines + data
 
     def _without_damage(self, data: bytes) -> tuple[bytes, bytes]:
-        """Split data after an unclosed object at likely object starts. Return the lines and the rest."""
         begins = [found.start() for found in self._first_member.finditer(data, 1)]
         cuts = [0, *begins]
         return b"".join(data[a:b] + b"\n" for a, b in pairwise(cuts)), data[cuts[-1] :]

@@ -64,7 +64,6 @@ class FieldRewriter:
     def _fields(
         self, line: bytes, pattern: re.Pattern[bytes], *, are_escaped: bool
     ) -> list[bytes] | None:
-        """Return a line's values, or None if the line does not parse with this pattern."""
         fields: list[bytes] = []
         at = 0
         while found := pattern.match(line, at):
@@ -123,7 +122,6 @@ def record_ends(
 
 @lru_cache(maxsize=8)
 def _patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
-    """Return patterns for a complete record, and for a line that ends inside quotes."""
     mark, sign = re.escape(quote.encode()), re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
     field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)

@@ -191,7 +191,6 @@ def _is_list(kind: pa.DataType) -> bool:
 
 
 def _as_bytes(column: ArrowArray) -> ArrowArray:
-    """View a column's strings as bytes. Raises pa.ArrowInvalid if it has no strings."""
     whole: Any = column
     if pt.is_dictionary(column.type):
         whole.indices.validate(full=True)

@@ -109,7 +109,6 @@ class RelatedFilesReader:
             close_stream(chunks)
 
     def _first(self, file: DataFile, begin: int, chunks: Iterator[EventChunk]) -> EventChunk | None:
-        """Return the first chunk, or None if the file is empty or unrelated."""
         try:
             first = next(chunks, None)
         except (CutShortError, MovedError):
@@ -224,7 +223,6 @@ class RelatedFilesReader:
         )
 
     def _log(self) -> _Part | None:
-        """Return the description of a file that belongs to the data set, or None if none is found."""
         if self._part is None:
             for file in self._files():
                 try:
@@ -262,8 +260,6 @@ class DataFileFinder:
 
 
 class _Part:
-    """The suffix and columns of a typical data file."""
-
     def __init__(self, kind: str, columns: frozenset[str]) -> None:
         self.kind = kind
         self.columns = columns

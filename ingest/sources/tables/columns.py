@@ -128,7 +128,6 @@ def _values(binding: _Binding, arrays: Mapping[str, Any], rows: int) -> Any:
 
 
 def _is_unchanged(binding: _Binding) -> bool:
-    """Return whether the file has the same nested fields as the table."""
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
         stored = [one.stored.name if one.stored is not None else None for one in children]

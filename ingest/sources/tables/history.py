@@ -89,7 +89,6 @@ class CommitHistory:
         self._is_complete = False
 
     def _load(self) -> bool:
-        """Load one more commit; return False if there is none."""
         if self._is_complete:
             return False
         try:

@@ -92,7 +92,6 @@ def _plain(array: Any) -> Any:
 
 
 def _hashes(array: Any) -> U64:
-    """Hash each value; null is 0."""
     hashes = np.zeros(len(array), np.uint64)
     if array.null_count == len(array):
         return hashes
