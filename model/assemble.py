@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 class BadRow:
     """An input row that was rejected from the batch.
 
-    reason: One of a few fixed strings, so that reasons can be counted. value: The offending value, for
-        display.
+    reason: One of a few fixed strings, so that rejections can be counted by reason.
+    value: The invalid value, formatted for display.
     """
 
     row: int
@@ -45,9 +45,9 @@ class BadRow:
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """A batch of the valid rows and a list of the rejected rows, both in input order.
+    """A training batch of the valid rows, and the list of rejected rows, both in input order.
 
-    numbers: The numeric columns that statistics average (Statistics.numbers_of), or None.
+    numbers: The values of the numeric columns whose per-ID averages are tracked, or None.
     """
 
     batch: Batch
@@ -57,11 +57,11 @@ class Assembled:
 
 @dataclass(frozen=True, slots=True)
 class ExampleSpec:
-    """The recipe for turning raw columns into training examples. Serving uses the same features.
+    """The specification for turning raw columns into training examples.
 
-    explode: Splits a record into several examples before assembly. named: Features whose original ID strings
-        are kept. weight: The example weight, 1 by default. sampling: Negative sampling, if any.
-    checks: Column checks. Rows that fail a check are not trained on.
+    explode: Splits a record with item lists into one example per item.
+    named: The features whose original ID strings are stored.
+    checks: Checks on raw columns. Rows that fail a check are excluded from training.
     """
 
     features: FeatureSpec
@@ -153,7 +153,7 @@ class ExampleSpec:
 
 
 def select(batch: Batch, rows: I64) -> Batch:
-    """Return a batch of the given rows (int64[k]), in that order, with the same spans and ingest_us."""
+    """Return a new batch of the given rows (int64[k]), in that order. Batch-level metadata is kept."""
     labels: F32 | None = None if batch.labels is None else batch.labels[rows]
     return Batch(
         size=len(rows),

@@ -59,7 +59,6 @@ class FidColumn:
 
     @staticmethod
     def concatenated(columns: Sequence[FidColumn]) -> FidColumn:
-        """Concatenate the examples of several columns."""
         fids = np.concatenate([column.fids for column in columns])
         if all(column.offsets is None for column in columns):
             return FidColumn(fids)
@@ -81,15 +80,16 @@ class IdTexts(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A batch of examples, stored by column.
+    """A batch of examples, stored by column. The fields after event_ts_us are only set for training.
 
-    columns: Feature IDs by feature name, in FeatureSpec order. dense: float32[size, dense_width].
-    event_ts_us: int64[size]. The remaining fields are unset for inference.
-    labels: float32[size], as the loss expects them (model.loss). ingest_us: When the batch was read.
-    spans: The stream offsets that the batch covers, including rejected records.
-    names: The original strings of the IDs whose names are kept. sampling: The negative sampling applied.
-    weights: float32[size], 1 by default. ranks: int64[size], partition ranks (ps.event_order), 0 by default.
-    exact: complex128[size, k], the FeatureSpec.filtered_numbers to store (model.features.exact_numbers).
+    columns: Feature IDs by feature name, in FeatureSpec order.
+    dense: The numeric inputs, float32[size, dense_width].
+    labels, weights: float32[size]. Weights default to 1.
+    spans: The ranges of stream offsets that the batch covers, including rejected records.
+    ingest_us: The time at which the batch was read.
+    names: The original ID strings, for features that store them.
+    exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
+    ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
     """
 
     size: int
@@ -106,14 +106,14 @@ class Batch:
     ranks: I64 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
-        """Return how many stream examples each example represents (float32[size]), or None if all are 1."""
+        """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
         if self.sampling is None or self.sampling.correction == "weight":
             return self.weights
         counts = self.sampling.counts(labels)
         return counts if self.weights is None else counts * self.weights
 
     def part(self, rows: slice, spans: Spans) -> Batch:
-        """Return a view of a contiguous range of examples, which covers the given stream spans."""
+        """Return a view of a contiguous range of examples. `spans` are the stream offsets of that range."""
         columns = {name: column.part(rows) for name, column in self.columns.items()}
         names = self.names
         if names is not None:
@@ -135,11 +135,12 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """A batch's unique feature IDs for one table, and the index of each occurrence among them.
+    """A batch's unique feature IDs for one embedding table, with indices that map back to the batch.
 
-    fids: uint64[u]. counts: uint32[u], occurrences in the batch. inverse: By feature name, int64[m] indices
-        into fids, aligned with the feature's FidColumn.fids. whole: All of `inverse` as one array, if
-        contiguous.
+    fids: The unique feature IDs, uint64[u].
+    counts: How often each ID occurs in the batch, uint32[u].
+    inverse: For each feature, the index into `fids` of each of its IDs, int64[m].
+    whole: All arrays of `inverse` concatenated, or None.
     """
 
     fids: U64
@@ -170,10 +171,10 @@ class Inputs:
 
 @dataclass(frozen=True, slots=True)
 class Gradients:
-    """The result of a backward pass.
+    """The gradients that a backward pass computes.
 
-    rows[t]: float32[u, width], summed over the occurrences of each fid, aligned with Lookup.fids.
-    dense[name]: in the variable's shape, the mean over the examples of the batch.
+    rows: Embedding gradients by table, float32[u, width], summed per feature ID in Lookup.fids order.
+    dense: The gradient of each dense variable, averaged over the batch.
     """
 
     rows: Mapping[str, F32]

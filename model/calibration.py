@@ -27,7 +27,9 @@ class NegativeSampling:
 
     def __post_init__(self) -> None:
         if not 0 < self.rate <= 1:
-            raise ModelError(f"negative sampling rate {self.rate} is not in (0, 1]")
+            raise ModelError(
+                f"negative sampling rate must be greater than 0 and at most 1, got {self.rate}"
+            )
 
     @property
     def shift(self) -> float:
@@ -35,7 +37,7 @@ class NegativeSampling:
         return float(np.log(self.rate)) if self.correction == "log_odds" else 0.0
 
     def counts(self, labels: F32) -> F32:
-        """Return how many stream examples each kept example represents, as float32[n]."""
+        """Return the inverse sampling probability of each example: 1 for positives, 1 / rate otherwise."""
         return np.where(labels > 0, np.float32(1), np.float32(1 / self.rate))
 
     def predictions(self, probabilities: F32) -> F32:

@@ -1,4 +1,4 @@
-"""Inference on the candidates of one request, which share many of their fields."""
+"""Score the candidate items of one request, computing shared features such as the user ID only once."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ if TYPE_CHECKING:
 
 
 class Candidates(NamedTuple):
-    """The n candidates of a request, for a layout with one feature ID per field and a single table.
+    """The model inputs for the n candidate items of a request, with shared features stored only once.
 
-    order: int64[fields], field indices in the layout, starting with the `shared` fields common to all
-        candidates. places: int64[shared + others * n], the row of each shared field, then the candidates'
-        rows, field by field. fids: uint64[u], unique. rows: float32[u, width]. numbers: float32[n,
-        dense_width]. dense: The dense variables by name.
+    Requires a layout with a single embedding table and one feature ID per field.
+
+    order: Field indices (int64[fields]). The first `shared` fields are the same for all candidates.
+    places: Indices into `fids` and `rows`: one per shared field, then n for each other field.
+    fids, rows: The unique feature IDs (uint64[u]) and their embeddings (float32[u, width]).
+    numbers, dense: The numeric inputs (float32[n, dense_width]) and the dense variables by name.
     """
 
     layout: FeatureLayout
@@ -36,7 +38,6 @@ class Candidates(NamedTuple):
     dense: Mapping[str, F32]
 
     def with_numbers(self, numbers: F32) -> Candidates:
-        """Return these candidates with different dense inputs."""
         return self if numbers is self.numbers else self._replace(numbers=numbers)
 
     def inputs(self) -> Inputs:
@@ -61,7 +62,7 @@ class Candidates(NamedTuple):
 
 
 class CandidateModel(Protocol):
-    """A model that computes the shared fields of a request's candidates only once."""
+    """A model with a fast path that processes the features shared by all candidate items only once."""
 
     def forward_candidates(self, candidates: Candidates) -> F32:
         """Return the same logits as forward(candidates.inputs()), up to float32 rounding."""

@@ -55,7 +55,7 @@ class ComputedColumn:
         return f"function of {self.name}"
 
     def failed(self, columns: pa.RecordBatch) -> Mapping[str, Bool]:
-        """Return a bool[n] mask of the failed rows for each exception type that with_computed() recorded."""
+        """Return a bool[n] mask of the rows on which the function failed, for each exception type."""
         if self.failures not in columns.schema.names:
             return {}
         reported = columns.column(self.failures).to_pylist()
@@ -109,7 +109,7 @@ def with_computed(
     shared: pa.RecordBatch | None = None,
     missing: MissingTexts = USUAL_MISSING,
 ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
-    """Add the computed columns to `each` (n rows) and `shared` (one row that applies to all).
+    """Add the computed columns to the per-row columns `each` and the one-row columns `shared`.
 
     A column that needs only shared inputs is computed once. Raises FeatureError if an input is missing.
     """
@@ -198,7 +198,7 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
 
 
 def other_source(path: str, folder: Path) -> Path | None:
-    """Return the file of the already imported module of "module:name" if it differs from that in `folder`."""
+    """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
     module = path.partition(":")[0]
     own, known = (
         folder / f"{module.replace('.', '/')}.py",
@@ -210,7 +210,7 @@ def other_source(path: str, folder: Path) -> Path | None:
 
 
 def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:
-    """Convert a column to a function argument. A broadcast string is one shared object, to save memory."""
+    """Convert an Arrow column to the argument of a user function, repeating a single value `size` times."""
     repeated = size if len(column) == 1 else 1
     match kind:
         case "text":

@@ -35,9 +35,9 @@ _SUBJECT = "explode"
 
 
 class Exploded(NamedTuple):
-    """The m examples of exploded records. `records` (int64[m], ascending) is each example's source row.
+    """The m examples made from records with item lists, and the reason for each rejected record.
 
-    rejections: The reason for each rejected record, by row.
+    records: The input row of each example, int64[m], ascending.
     """
 
     columns: pa.RecordBatch
@@ -59,11 +59,10 @@ class _Values(NamedTuple):
 
 @section
 class ExplodeSpec:
-    """Turns each item in a record's lists into its own example, as needed for feed and news logs.
+    """Splits a record that lists several shown items, as in feed and news logs, into one example per item.
 
-    Features, labels and metrics then read these examples. Columns not listed here are copied from the record
-    to each example. The label is an exploded column, or comes from `positive_in`, `positive_at` or
-    `label_after`.
+    Features, labels and metrics then read these examples. Other columns are copied from the record to each
+    example. The label is an exploded column, or comes from `positive_in`, `positive_at` or `label_after`.
     """
 
     schema_name = "ExplodeSection"
@@ -99,7 +98,9 @@ class ExplodeSpec:
         "clicked_at",
         default=None,
     )
-    first_place: int = key("First position number in `positive_at`.", 1, ge=0, le=1, default=0)
+    first_place: int = key(
+        "Number of the first list position in `positive_at`: 0 or 1.", 1, ge=0, le=1, default=0
+    )
     label_after: str | None = key(
         "Delimiter between an item and its label in one string, such as the hyphen in N55689-1.",
         "-",
@@ -142,7 +143,6 @@ class ExplodeSpec:
 
     @property
     def gives_label(self) -> bool:
-        """Whether exploding creates the column "label"."""
         return bool(self.positive_in or self.positive_at or self.label_after)
 
     @property
@@ -220,7 +220,7 @@ class ExplodeSpec:
     def _beside(
         self, columns: pa.RecordBatch, name: str, sizes: I64, rejections: dict[int, Rejection]
     ) -> _Values:
-        """Read a per-item column. Lists must be empty, match `sizes` or, if optional, have one value."""
+        """Read a column with one value per item, and reject records whose list has the wrong length."""
         beside = self._values(columns, name, rejections)
         extra = beside.closed & (beside.lengths == sizes + 1)
         lengths = beside.lengths - extra
@@ -366,7 +366,7 @@ def _decoded(column: Column) -> tuple[Column, Bool]:
 
 
 def _taken(found: _Values, records: I64, places: I64) -> Column:
-    """Return each example's value, or null if its record's list is empty."""
+    """Return each example's entry from its record's list, or null if that list is empty."""
     absent = found.lengths[records] == 0
     index: Any = pa.array(found.starts[records] + places, mask=absent)
     taken: Column = found.values.take(index)

@@ -1,6 +1,6 @@
-"""Feature IDs (fids), which hold the slot in the high 16 bits and the value's identity in the low 48 bits.
+"""Feature IDs (fids): 64-bit keys with a 16-bit slot for the feature and a 48-bit identity for the value.
 
-The identity depends only on the value's canonical string (model.canonical), not on its data type:
+The identity (the low bits) depends only on the value's canonical string (model.canonical), not on its type:
 
 - An integer i with 0 <= i < 2^48 is its own identity. Other signed or unsigned 64-bit integers use xxh3_64 of
   their 8 little-endian bytes (two's complement).
@@ -49,14 +49,14 @@ def fid(slot: int, identity: int | str | None) -> int:
 
 
 def slot_prefix(feature: str, slot: int) -> np.uint64:
-    """Return the slot's bits of a feature ID. Raises FeatureError if the slot is outside 0..65535."""
+    """Shift a slot number into the high 16 bits of a feature ID. Raises FeatureError if out of range."""
     if not 0 <= slot < SLOTS:
         raise FeatureError(feature, f"slot {slot} is outside 0..{SLOTS - 1}")
     return np.uint64(slot << IDENTITY_BITS)
 
 
 def integer_fids(prefix: np.uint64, words: I64) -> U64:
-    """Return the feature IDs (uint64[n]) of integers, given as int64[n] with the bits of any uint64 kept."""
+    """Return the feature IDs (uint64[n]) of integer values. Pass uint64 values viewed as int64."""
     out = np.empty(len(words), np.uint64)
     fids_of_words(words.view(np.uint64), prefix, out)
     return out
@@ -91,7 +91,7 @@ def missing_fid(prefix: np.uint64) -> np.uint64:
 
 
 def is_anonymous(fids: U64) -> Bool:
-    """Return a mask of the feature IDs that are missing values or placeholders, and so identify nobody."""
+    """Return a mask of the feature IDs that stand for a missing value or a placeholder like "undefined"."""
     known, identities = _anonymous_identities(), fids & np.uint64(IDENTITY_MASK)
     found: Bool = known.take(np.searchsorted(known, identities), mode="clip") == identities
     return found
@@ -103,7 +103,7 @@ def _anonymous_identities() -> U64:
 
 
 def _identity(canonical: str) -> int:
-    """Return the 48-bit identity of a canonical string."""
+    """Return the low 48 bits of the feature ID for a value's canonical string."""
     if is_integer_text(canonical) and len(canonical) <= 20:
         value = int(canonical)
         if 0 <= value <= IDENTITY_MASK:
@@ -135,14 +135,14 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingTexts) -> U64:
 
 @cache
 def _missing_numbers(missing: MissingTexts) -> U64:
-    """Return the identities of the integers configured as missing values. By default there are none."""
+    """Return the low 48 ID bits of the integers configured as missing values. The default is none."""
     whole = [canonical_text(text) for text in missing.texts]
     return np.array([_identity(text) for text in whole if is_integer_text(text)], np.uint64)
 
 
 @cache
 def aliases(missing: MissingTexts) -> U64:
-    """Build the alias table for model.kernels.fids, which maps hashed identities to their replacements."""
+    """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs."""
     means = {_identity(word): _identity(value) for word, value in BOOLEANS.items()}
     gone = {_identity(canonical_text(text)) for text in missing.texts if text}
     means = {word: MISSING_IDENTITY if value in gone else value for word, value in means.items()}

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 class Flat(NamedTuple):
-    """A batch as one array of feature IDs. Example i has fids[offsets[i]:offsets[i + 1]], field by field.
+    """A batch's feature IDs in one flat array, ordered by example and then by field.
 
-    fids: uint64[m]. offsets: int64[size + 1]. field_offsets: int64[size * fields + 1], the start of each
-        field of each example, or None if every field has one fid. values: float32[m], the factor for each
-        fid's weight (1, or 1 / k for k mean-pooled values), or None if all are 1.
+    offsets: Example i has fids[offsets[i]:offsets[i + 1]].
+    field_offsets: The start of each field of each example, or None if every field has one ID.
+    values: The pooling weight of each ID (1 / k in a mean of k values), or None if all are 1.
     """
 
     fids: U64

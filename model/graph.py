@@ -139,8 +139,10 @@ class Padded(NamedTuple):
 
 
 class GraphInputs(NamedTuple):
-    """The inputs of a model's ONNX graph. rows: [n, width] by field, pooled if multi-valued. lists: The rows
-    before pooling. numbers: [n, dense_width]. dense: The dense variables, which become constants.
+    """The input tensors of a model's ONNX graph.
+
+    rows, lists: The embeddings of each field after pooling ([n, width]) and before pooling.
+    numbers, dense: The numeric inputs [n, dense_width], and the dense variables (graph constants).
     """
 
     rows: Mapping[str, Value]

@@ -1,4 +1,4 @@
-"""Multi-task models, in which each label is a head with its own loss and examples may lack some labels.
+"""Losses and labels for multi-task models, which have one output head per label.
 
 Labels, logits, predictions and errors are float32[n, heads]. A missing label is NaN and has error 0, so it
 affects neither its head nor the shared parameters.

@@ -110,7 +110,7 @@ class LabelSpec:
         return (positive & ~bad).astype(np.float32)
 
     def _chosen(self, rows: InputRows, rule: _Rule) -> F32:
-        """Return the labels for an "in" or "not in" rule."""
+        """Return 1 for the rows whose value satisfies an "in" or "not in" rule, and 0 for the others."""
         column = plain(rows.identifiers(_FEATURE, self.column))
         slot = np.uint64(0)
         if pt.is_string(column.type):

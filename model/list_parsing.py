@@ -75,7 +75,7 @@ def parts_of(column: Column, separator: str | None, *, in_lists: bool = False) -
 
 
 def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
-    """Parse bracketed lists like parts_of(), without splitting. Return None if no string looks like a list."""
+    """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list."""
     data = _bytes_of(column)
     if not any(sign in data for sign in _BRACKETS):
         return None
@@ -89,7 +89,6 @@ def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -
 
 
 def _bytes_of(column: Column) -> bytes:
-    """Return the concatenated bytes of a string column."""
     if not len(column):
         return b""
     starts, text = text_buffers(column)

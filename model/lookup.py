@@ -1,4 +1,4 @@
-"""Build a batch's lookups: the unique feature IDs of each table, and the index of every occurrence."""
+"""Deduplicate a batch's feature IDs for each embedding table, and map every occurrence to its unique ID."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class LookupBuilder:
-    """A builder of lookups for batches of one layout. It reuses scratch memory and is not thread-safe.
+    """Deduplicates the feature IDs of batches into Lookup objects. Reuses buffers and is not thread-safe.
 
     tables: The names of the features in each table (FeatureLayout.tables).
     """
@@ -69,5 +69,4 @@ class LookupBuilder:
 
 
 def _power_of_two(n: int) -> int:
-    """Return the smallest power of two that is at least max(n, 2)."""
     return 1 << max(n - 1, 1).bit_length()

@@ -49,10 +49,10 @@ def sigmoid(logits: F32) -> F32:
 class Loss:
     """Logistic loss for binary labels, and the base class of all other losses.
 
-    kind: The loss's number in ps.kernels.losses. name: Its name in a job file. of_numbers: Labels are numeric
-        rather than binary. is_of_amounts: Numeric labels must not be negative.
-    variable: The dense variable with the label statistics, passed to methods as `known` (float32[>= 2]):
-        count, mean and any extra value. Weights do not transfer between losses with different variables.
+    kind, name: The loss's number in ps.kernels.losses, and its name in a job file.
+    of_numbers, is_of_amounts: Whether labels are numeric, and whether they must be non-negative.
+    variable: The name of the dense variable with the label statistics (count, mean and any extra value),
+        which methods receive as `known`. Weights only transfer between losses with the same variable.
     heads: The label names of a multi-task model (model.heads).
     """
 
@@ -84,14 +84,14 @@ class Loss:
         return DenseShape((2,), optimizer=optimizer)
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
-        """Return the label statistics of a non-empty batch, in the form that RunningMean merges.
+        """Return the count and mean of a non-empty batch's labels, to update the running label statistics.
 
         logits: float32[n], computed before training on the batch.
         """
         return _count_and_mean(labels, weights)
 
     def logits(self, scores: F32, known: F32) -> F32:
-        """Convert a model's scores (float32[n]) to logits in place."""
+        """Convert a model's raw scores (float32[n]) to logits in place, by adding the base rate's logit."""
         if known.item(0) > 0:
             scores += np.float32(self.base_logit(known.item(1)))
         return scores

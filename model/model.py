@@ -21,10 +21,10 @@ BUFFER = "buffer."
 class DenseShape:
     """The shape and initial values of a model's dense variable.
 
-    init_scale: The standard deviation of normal initial values, or None for zeros. initial: Explicit initial
-        values, float32[shape], which take precedence. optimizer: The optimizer that the variable requires, if
-        any.
-    parts: The features along each axis, so that weights follow them when a job changes (ps.dense.DenseSpec).
+    init_scale: The standard deviation of normal initial values, or None for zeros.
+    initial: Explicit initial values, which override init_scale.
+    optimizer: The optimizer that the variable requires, if any.
+    parts: The features along each axis, used to keep their weights when the job's features change.
     """
 
     shape: tuple[int, ...]
@@ -37,8 +37,8 @@ class DenseShape:
 class Layered(NamedTuple):
     """The outputs of a model that has dense layers on top of a factorization machine.
 
-    logits: float32[size], from the whole model. layers: float32[size], the part that the layers contribute.
-    inputs: float32[size, k], the dense inputs of the linear part.
+    logits, layers: The full logits, and the dense layers' contribution to them. Both are float32[size].
+    inputs: The numeric inputs of the linear term, float32[size, k].
     """
 
     logits: F32
@@ -86,7 +86,7 @@ class LayeredModel(Model, Protocol):
     """A factorization machine with dense layers on top. The FM part can be trained per example on its own."""
 
     def forward_layered(self, inputs: Inputs) -> Layered:
-        """Run a forward pass that reports the layers' part separately, for use with backward_layers()."""
+        """Run a forward pass, and return the logits and the dense layers' contribution to them."""
         ...
 
     def backward_layers(self, dlogits: F32) -> Gradients:
@@ -98,7 +98,7 @@ class LayeredModel(Model, Protocol):
 
 
 def prepare_to_serve(model: object) -> None:
-    """Call prepare_to_serve() on a model and the models it wraps, for slow setup that speeds up inference."""
+    """Run the one-time setup that speeds up inference, for a model and every model that it wraps."""
     while model is not None:
         getattr(model, "prepare_to_serve", lambda: None)()
         model = getattr(model, "inner", None)

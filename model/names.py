@@ -1,4 +1,4 @@
-"""Recover the original strings of a batch's IDs, for features whose names are kept."""
+"""Recover the original strings of a batch's feature IDs, for features that store those strings."""
 
 from __future__ import annotations
 

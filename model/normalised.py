@@ -81,7 +81,7 @@ class Normaliser:
         }
 
     def gradient(self, dense: F32) -> dict[str, F32]:
-        """Return the quantiles of a batch (float32[n, k]), in the form that RunningMean merges."""
+        """Return the quantiles of a batch's numeric inputs, as an update to the running quantiles."""
         if not self.names:
             return {}
         n = len(dense)
@@ -106,10 +106,10 @@ class Normaliser:
         return {QUANTILES: whole}
 
     def scores(self, dense: F32, known: F32 | None, own: Mapping[str, F32]) -> F32:
-        """Return a copy of `dense` (float32[n, k]) with normal scores, or `dense` itself if none are needed.
+        """Return the numeric inputs (float32[n, k]) quantile-normalized to a standard normal distribution.
 
-        known: The shard's quantiles. own: This batch's quantiles from gradient(), used for columns that have
-            no stored quantiles yet. A column with neither becomes 0.
+        known: The running quantiles from the shard.
+        own: This batch's quantiles, for columns without running quantiles. A column with neither becomes 0.
         """
         if not self.names or known is None:
             return dense
@@ -166,8 +166,8 @@ def _without_outliers(quantiles: F32) -> F32:
 class Normalised:
     """A model wrapper that normalizes numeric inputs and offsets logits by the observed mean label.
 
-    initial_bias: Fixed log odds to use instead of the observed mean. shift: A logit offset applied only at
-        inference (model.calibration), which means for batches without labels.
+    initial_bias: Fixed log odds to use instead of the observed mean.
+    shift: The logit correction for negative sampling. It is only applied to batches without labels.
     initial_logit: The offset that learners must add if they bypass forward().
     """
 
@@ -197,7 +197,7 @@ class Normalised:
         return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the wrapped model's shapes, plus the quantiles and, without a fixed bias, label statistics."""
+        """Return the dense variable shapes of the wrapped model, the quantiles and any label statistics."""
         shapes = {**self.inner.dense_shapes(), **self._normaliser.dense_shapes()}
         if self._initial_bias is None:
             shapes[self.loss.variable] = self.loss.known_shape()
@@ -228,7 +228,7 @@ class Normalised:
         return scores.scaled((far - offsets) / _FAR, offsets + self._shift)
 
     def _scored(self, inputs: Inputs) -> Inputs:
-        """Replace the numeric inputs with their normal scores."""
+        """Return the inputs with their numeric features quantile-normalized."""
         batch = inputs.batch
         learning = batch.labels is not None
         self._quantiles = self._normaliser.gradient(batch.dense) if learning else {}
@@ -265,7 +265,10 @@ class Normalised:
 
 
 class NormalisedLayers(Normalised):
-    """The normalizing wrapper for layered models. The per-example learner updates the label statistics."""
+    """Input normalization and base-rate offset for a factorization machine with dense layers on top.
+
+    The per-example learner updates the label statistics.
+    """
 
     def __init__(
         self,
@@ -298,7 +301,7 @@ def normalised(
     loss: Loss = LOGISTIC,
     shift: float = 0.0,
 ) -> Model:
-    """Wrap a model with input normalization and the base-rate offset. A layered model stays layered."""
+    """Wrap a model with input normalization and the base-rate offset. A LayeredModel remains one."""
     if isinstance(model, LayeredModel):
         return NormalisedLayers(model, layout, initial_bias, loss, shift)
     return Normalised(model, layout, initial_bias, loss, shift)

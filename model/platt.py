@@ -53,11 +53,11 @@ class Coefficients(NamedTuple):
 
 @dataclass(frozen=True)
 class PlattScaling:
-    """Platt scaling with an offset and a slope for each segment.
+    """Platt scaling with a separate offset and slope for each segment of the traffic.
 
-    feature: The feature whose values define segments, or None for one segment. fids: The ascending feature
-        IDs that have their own segment; all others share the first. memory: The positives per segment after
-        which old data fades.
+    feature: The feature whose values define the segments, or None for a single segment.
+    fids: The sorted feature IDs that have their own segment. All other IDs share segment 0.
+    memory: The approximate number of recent positives that each segment is fitted to.
     """
 
     feature: str | None = None
@@ -73,7 +73,7 @@ class PlattScaling:
         return np.array(self.fids, np.uint64)
 
     def dense_shape(self) -> DenseShape:
-        """Return the variable's shape, [1 + segments, 5]. Rows are named, so they survive segment changes."""
+        """Return the shape of the calibration variable, with one named row of 5 values per segment."""
         optimizer = RunningMean(group=_WIDTH, horizon=self.memory, prior=_PRIOR)
         own = ((f"segment {fid:016x}\t{self.feature}", 1) for fid in self.fids)
         parts = (("segment of all others", 1), *own), None
@@ -96,13 +96,13 @@ class PlattScaling:
         return Coefficients(1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN])
 
     def corrected(self, logits: F32, segments: I64, known: F32) -> F32:
-        """Return the calibrated logits as a new float32[n] array. Inputs must be on the unsampled scale."""
+        """Return calibrated logits (float32[n]). `logits` must already be corrected for negative sampling."""
         factors, offsets = self.coefficients(known)
         found: F32 = logits * factors[segments] + offsets[segments]
         return found
 
     def segments_of(self, candidates: Candidates, field: int) -> int | I64:
-        """Return the candidates' segments by field number `field`: an int if shared, else int64[n]."""
+        """Return each candidate's calibration segment (int64[n]), or one int if all have the same segment."""
         if not self.fids:
             return 0
         at = candidates.order.tolist().index(field)
@@ -113,9 +113,9 @@ class PlattScaling:
         return self._segments_of(candidates.fids[candidates.places[begin : begin + n]])
 
     def scaled(self, batch: Batch, logits: F32, known: F32) -> F32:
-        """Return calibrated probabilities (float32[size]) for a training batch, on the sampled scale.
+        """Return calibrated probabilities for a training batch, not corrected for negative sampling.
 
-        After correction for negative sampling, they equal the predictions that replicas serve.
+        After that correction, they equal the predictions that replicas serve.
         """
         shift = np.float32(0 if batch.sampling is None else batch.sampling.shift)
         return sigmoid(self.corrected(logits + shift, self.segments(batch), known) - shift)
@@ -233,7 +233,7 @@ class ScaledModel:
 
 
 class ScaledLayers(ScaledModel):
-    """The Platt scaling wrapper for layered models. The per-example learner updates the scaling."""
+    """Platt scaling for a factorization machine with dense layers. The per-example learner updates it."""
 
     def __init__(self, model: LayeredModel, scaling: PlattScaling) -> None:
         super().__init__(model, scaling)
@@ -247,7 +247,7 @@ class ScaledLayers(ScaledModel):
 
 
 def scaled(make_model: Callable[[], Model], scaling: PlattScaling) -> ScaledModel:
-    """Create a model and wrap it with Platt scaling. A layered model stays layered."""
+    """Create a model and wrap it with Platt scaling. A LayeredModel remains one."""
     model = make_model()
     if isinstance(model, LayeredModel):
         return ScaledLayers(model, scaling)

@@ -1,7 +1,7 @@
 """Group examples into slates, the items that one user was shown at once (ADR 0077).
 
-A slate is a record with lists, a click with its drawn negatives, or the records that have the same value in the job's
-slate column. Those records need not be adjacent.
+A slate is one record with item lists, a click with its sampled negatives, or all records with the same value
+in the job's slate column. The records of a slate need not be adjacent.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 # A record that comes this many records after the previous one with its key begins a new slate.
 SLATE_REACH = 4_096
-# The column in which a source that draws negatives identifies each click.
+# The column that links each click to the negatives that the source sampled for it.
 DRAWN_SLATE = "@slate"
 _ALONE = np.uint64(1 << 63)
 
@@ -42,7 +42,7 @@ def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTe
 
 
 def is_in_slate(keys: U64) -> Bool:
-    """Return a mask of the slate keys that come from a column value, and so are comparable across batches."""
+    """Return a mask of the slate keys read from a slate column. Other keys are only unique in one batch."""
     return keys < _ALONE
 
 
@@ -71,5 +71,5 @@ def run_bounds(numbers: U64 | I64) -> I64:
 
 
 def are_adjacent(starts: I64) -> bool:
-    """Return whether the rows of each slate are adjacent. starts: see slate_starts()."""
+    """Return whether each slate's rows are adjacent, given the result of slate_starts()."""
     return not (starts[1:] < starts[:-1]).any()

@@ -1,7 +1,7 @@
 """A two-tier model, which adds its own logits to those of a frozen base model.
 
-A dense variable on the shard identifies the base model. The weights are therefore always paired with the base
-model they were trained against, even after a crash, and an ordinary push switches to a new one.
+The base model's version number is stored as a dense variable next to the weights. The weights therefore stay
+paired with the right base model after a crash, and an ordinary gradient push can change the version.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class FrozenBases(Protocol):
 class TieredModel:
     """A model that adds its own logits to those of a frozen base model.
 
-    The first batch after a newer base model has loaded switches to it. The model's own rows are kept.
+    When a newer base model has loaded, the next training batch switches to it. Trained embeddings are kept.
     """
 
     def __init__(self, model: Model, layout: FeatureLayout, bases: FrozenBases) -> None:
@@ -84,7 +84,7 @@ class TieredModel:
         return self._model.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the model's shapes, plus `base`: a count and the base model number in three words."""
+        """Return the dense variable shapes, including `base`, which stores the base model's version number."""
         named = DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))
         return {**self._model.dense_shapes(), BASE: named}
 
@@ -119,7 +119,7 @@ class TieredModel:
         return {BASE: base_update(newest)} if newest > number_of(dense[BASE]) else {}
 
     def prepare(self, dense: Mapping[str, F32]) -> None:
-        """Load and retain the base model that `dense` selects, if any. Raises PsError if it is gone."""
+        """Load the base model version recorded in the dense variables. Raises PsError if it no longer exists."""
         self._bases.newest()  # start loading it before it is selected
         if BASE not in dense:
             return

@@ -75,7 +75,7 @@ class TimePattern:
     """A compiled strptime pattern that parses string columns. Thread-safe."""
 
     def __init__(self, pattern: str) -> None:
-        """Compile a pattern. Raises ValueError, with advice, if it does not determine a time."""
+        """Compile a strptime pattern. Raises ValueError if it is invalid or lacks a year."""
         self._tokens = list(_tokens(pattern))
         if self._tokens[-1:] == [("", "Z")]:
             self._tokens[-1] = ("z", "")
@@ -178,7 +178,9 @@ class TimePattern:
                     "seconds, use %f"
                 )
             if letters.count(letter) > 1:
-                raise ValueError(f"time pattern {pattern!r} has %{letter} twice")
+                raise ValueError(
+                    f"time pattern {pattern!r} has %{letter} twice; use each directive only once"
+                )
         if not {"Y", "y", "G"} & set(letters):
             raise ValueError(f"time pattern {pattern!r} has no year; add %Y or %y")
         if "I" in letters and "p" not in letters:
@@ -207,7 +209,6 @@ def _tokens(pattern: str) -> Iterator[tuple[str, str]]:
 
 
 def _form(letter: str, text: str) -> str:
-    """Convert a directive or literal text to an RE2 regular expression."""
     if letter:
         return f"(?P<{letter}>{_FORMS.get(letter, '')})"
     parts = re.split(r"(\s+)", text.replace("%%", "%"))

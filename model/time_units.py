@@ -17,14 +17,14 @@ _FIRST_S, _END_S = 631_152_000, LIMIT_US // 1_000_000
 
 
 def is_wrong_unit(times_us: _Times) -> bool | Bool:
-    """Return whether a time, or each of int64[n], is in seconds or milliseconds, or outside the years 1970 to 2106."""
+    """Return whether timestamps meant as microseconds look like seconds or milliseconds, or are out of range."""
     return (
         _is_date(times_us, 1) | _is_date(times_us, 1_000) | (times_us < 0) | (times_us >= LIMIT_US)
     )
 
 
 def wrong_unit_message(time_us: int) -> str:
-    """Describe a time for which is_wrong_unit() is true, and how to correct it."""
+    """Return an error message for an event time that is not in microseconds, with advice on converting it."""
     wanted = "send microseconds since the Unix epoch"
     for per_s, unit, fix in (
         (1, "seconds", "multiply it by 1,000,000"),

@@ -128,7 +128,6 @@ def _of_excel(column: Column, zone: Zone | None) -> I64:
 
 
 def _localized(times: I64, zone: Zone | None) -> I64:
-    """Convert local times in `zone` to UTC, leaving invalid times unchanged."""
     return times if zone is None else np.where(times < 0, times, zone.times_us(times))
 
 

@@ -22,20 +22,17 @@ if TYPE_CHECKING:
 
 
 class TorchModel:
-    """A module called as module(embeddings, dense) -> logits.
+    """A model that wraps a PyTorch module, which is called as module(embeddings, dense) -> logits.
 
-    embeddings: feature -> float32[n, dim], pooled for multi-valued features; dense: float32[n,
-    dense_width]; logits: float32[n] or [n, 1]. The module's parameters are the dense variables,
-    under their own names; forward replaces their values by those of its inputs. A module with
-    buffers (batch norm's averages) is rejected, because buffers are not variables and would not be
-    saved.
+    `embeddings` maps each feature to float32[n, dim], pooled if multi-valued. `dense` is float32[n,
+    dense_width]. The logits must have shape [n] or [n, 1]. The module's parameters become dense variables.
+    Modules with buffers, such as batch norm, are rejected because buffers would not be saved.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, module: Any, init_scale: float) -> None:
-        """init_scale: standard deviation of initial values, for parameters of 2 or more dimensions.
+        """Wrap `module`. Weight matrices start with standard deviation `init_scale`, and biases at zero.
 
-        Parameters with fewer dimensions (biases) start at zero. Raises MissingExtraError without
-        torch, and ModelOptionsError for a module with buffers.
+        Raises MissingExtraError if PyTorch is not installed, and ModelOptionsError if the module has buffers.
         """
         self._torch = import_extra("torch", "torch", "a torch.nn.Module as a model")
         if list(module.buffers()):
@@ -54,16 +51,14 @@ class TorchModel:
 
     @property
     def row_width(self) -> int:
-        """A vector."""
         return self._dim
 
     @property
     def leading_zeros(self) -> int:
-        """0: the whole vector has random initial values."""
         return 0
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """The module's parameters, by name; scalars have the shape (1,)."""
+        """Return the shapes of the module's parameters by name. Scalars have the shape (1,)."""
         return {
             name: DenseShape(
                 tuple(parameter.shape) or (1,), self._init_scale if parameter.dim() > 1 else None
@@ -72,7 +67,7 @@ class TorchModel:
         }
 
     def forward(self, inputs: Inputs) -> F32:
-        """Logits, float32[size]. Raises ModelOptionsError if the module returns another shape."""
+        """Return the logits (float32[size]). Raises ModelOptionsError if the module returns another shape."""
         torch = self._torch
         n = inputs.batch.size
         pooled = self._scratch.matrix("x", n, self._embedding.width)
@@ -95,7 +90,7 @@ class TorchModel:
         return found
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Row and dense gradients of the last forward pass, by autograd."""
+        """Return the embedding and dense gradients of the last forward pass, computed by autograd."""
         torch = self._torch
         inputs, (x, logits) = self._pending.take()
         parameters = list(self._parameters.values())

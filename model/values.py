@@ -34,10 +34,10 @@ _TIMESTAMPS = (pa.timestamp("ns"), pa.timestamp("us"), pa.timestamp("ms"), pa.ti
 
 
 def texts(column: Column) -> tuple[Column, Bool | None]:
-    """Return a column's canonical strings, and a bool[n] mask of the values that have none (or None).
+    """Convert a column to canonical strings. Also return a mask of the unconvertible values, or None.
 
-    Invalid UTF-8, dates after the year 9999, multi-value lists and objects have no string and become null. A
-    one-element list converts like its element, and an empty list is null.
+    Invalid UTF-8, dates after the year 9999, multi-value lists and objects cannot be converted and become
+    null. A one-element list converts like its element, and an empty list is null.
     """
     column = plain(column)
     kind = column.type
@@ -61,7 +61,7 @@ def texts(column: Column) -> tuple[Column, Bool | None]:
 
 
 def identifiers(column: Column) -> tuple[Column, Bool | None]:
-    """Convert a column to the integers or strings that model.fids hashes, with a mask as in texts().
+    """Convert a column to integers or strings for ID hashing. Also return a mask of failures, or None.
 
     Dictionary encoding is preserved, so that each distinct value is hashed only once.
     """
@@ -129,7 +129,7 @@ def _is_exact(column: Column, kind: pa.DataType) -> bool:
 
 
 def _as_texts(columns: Sequence[Column]) -> list[Column]:
-    """Convert columns to canonical strings, or to bytes with a marker if some value has no string."""
+    """Convert columns to canonical strings. If any value is unconvertible, return bytes that mark it invalid."""
     found = [texts(column) for column in columns]
     if all(failed is None for _, failed in found):
         return [text for text, _ in found]
@@ -151,7 +151,7 @@ def _as_lists(columns: Sequence[Column]) -> list[Column]:
 
 
 def _single_texts(column: Column) -> tuple[Column, Bool | None]:
-    """Return texts() of a list column. unified() turns a whole column into lists if a single record has one."""
+    """Convert one-element lists to strings. Also return a mask of the longer or invalid lists, or None."""
     lists = lists_of(column)
     lengths = np.diff(lists.offsets)
     found, failed = texts(take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1)))

@@ -34,7 +34,7 @@ class Zone:
         offsets_s: Sequence[int],
         abbreviations: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
-        """Build a zone from its transition times, and its offsets before the first and after each one."""
+        """Build a zone from its transition times and UTC offsets. offsets_s[i] applies before changes_s[i]."""
         self.abbreviations = abbreviations
         self._offsets_us = np.array(offsets_s, np.int64) * _SECOND_US
         self._changes_us = np.array(changes_s, np.int64) * _SECOND_US

@@ -27,10 +27,10 @@ class WorkerHello:
 
 
 class WorkerActor:
-    """A worker's actor class. It needs one thread for stay() and further threads for other calls."""
+    """The actor that runs a worker loop. It needs several threads, because stay() blocks one of them."""
 
     def __init__(self, make_loop: Callable[[], WorkerLoop]) -> None:
-        """make_loop: A picklable factory that is called once, in the actor's process."""
+        """Create the worker loop by calling `make_loop`, a picklable factory, in the actor's process."""
         self._loop = make_loop()
         self._stop = threading.Event()
         self._error: BaseException | None = None

@@ -1,4 +1,4 @@
-"""The worker side of event-time alignment (ps.alignment): window requests and barriers."""
+"""Keep this worker close to the other workers in event time, by waiting for time windows (ps.alignment)."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ _REPORT_EVERY_S = 1.0
 
 
 class LeftBehindError(WorkerError):
-    """The other workers stopped waiting before this one had read its statistics. It must read the batch again."""
+    """The worker lagged, so the statistics it read may include future events. It must reread the batch."""
 
 
 class Alignment:
-    """One worker's event-time alignment, from acquiring its partitions until releasing them.
+    """Keeps one worker in step with the other workers in event time, for as long as it owns its partitions.
 
     The reader thread calls window(), hand_over(), drain(), idle() and guarded(), and the training thread
     calls the rest. `is_over` returns whether the worker is stopping, and records that it is idle.
@@ -63,7 +63,7 @@ class Alignment:
         self._handed_over = self._acknowledged = self._before_window = 0
 
     def window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
-        """Wait for the window that includes the next record. Return None if the worker is leaving. See Report."""
+        """Wait for permission to read the next record. Return its time window, or None when stopping."""
         window = self._window
         if window is not None and ticks[0] <= window.end and self._is_recent():
             is_plain = not (window.has_barrier or (self.is_strict and window.is_behind))
@@ -85,7 +85,7 @@ class Alignment:
         self._handed_over += records
 
     def drain(self, records: int | None = None) -> bool:
-        """Wait until the shards have acknowledged this many records, by default all. Return False if the worker is leaving."""
+        """Wait until the shards acknowledge `records` records (default: all). Return False when stopping."""
         wanted = self._handed_over if records is None else records
         with self._trained:
             while not self._trained.wait_for(lambda: self._acknowledged >= wanted, _TRAINER_WAIT_S):
@@ -100,17 +100,17 @@ class Alignment:
             self.finish()
 
     def finish(self) -> None:
-        """Report that this worker has no records."""
+        """Report that this worker has no more records for now, so that other workers do not wait for it."""
         self._report(Report(self._reader, "idle"), 0.0)
         self._is_idle = True
 
     @property
     def is_behind(self) -> bool:
-        """Whether the shards may hold events that are later than the batches in flight."""
+        """Whether this worker lags so far that the shards' state may include events later than its batches."""
         return self._window is not None and self._window.is_behind
 
     def guarded(self, batches: Iterator[Ready]) -> Iterator[Ready]:
-        """Yield the batches. Late batches are counted but get no state features, which would leak the future."""
+        """Yield the batches, withholding stateful features from late batches to avoid leaking future events."""
         try:
             for ready in batches:
                 prepared = ready.prepared
@@ -129,9 +129,9 @@ class Alignment:
             self._trained.notify_all()
 
     def may_push(self) -> bool:
-        """Return whether a batch whose statistics were just read may be pushed. Waits briefly.
+        """Return whether the current batch may be pushed, after briefly waiting for the other workers.
 
-        Raises LeftBehindError if these statistics may include later events.
+        Raises LeftBehindError if the statistics read for the batch may include later events.
         """
         if self._window is None or self._is_idle or (self._is_recent() and not self._is_at_barrier):
             return True
@@ -155,7 +155,7 @@ class Alignment:
 
 
 class AlignedLearner(ForwardingLearner):
-    """A Learner that holds each batch until it may be pushed, and reports acknowledged batches to the alignment."""
+    """A Learner that delays each batch until the other workers have caught up in event time."""
 
     def __init__(self, learner: Learner, alignment: Alignment) -> None:
         super().__init__(learner)
@@ -175,7 +175,7 @@ class AlignedLearner(ForwardingLearner):
         self._release()
 
     def advance(self) -> None:
-        """Train on the next batch, or return early if it is still held."""
+        """Train on the next batch, or return if that batch must still wait for the other workers."""
         if not self._learner.has_next:
             self._release()
         if self._learner.has_next:

@@ -42,11 +42,11 @@ _SWEEP_S = 15.0
 
 
 class AssignedStream:
-    """The part of the stream that one assignment covers. Not thread-safe.
+    """The stream partitions assigned to one worker, with their offsets and metrics. Not thread-safe.
 
     Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
     the latest event time trained on, `batches` is the number of batches recorded, and `states` holds each
-    shard's positions at take_up().
+    shard's stream offsets as read by take_up().
     """
 
     def __init__(
@@ -63,8 +63,10 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """before: The previous stream, whose in-doubt pushes are adopted for retained partitions.
-        on_batch, observer: A callback for every trained batch, and the guard's summary of the data.
+        """Create the stream. Unconfirmed pushes of the previous stream `before` carry over for kept
+        partitions.
+
+        on_batch, observer: A callback for every trained batch, and the anomaly guard's data collector.
         frozen: An older model to compare with.
         """
         known = assignment.state
@@ -113,9 +115,9 @@ class AssignedStream:
 
     @property
     def counted(self) -> Positions:
-        """The position in each partition up to which no records remain to be counted.
+        """The stream offset in each partition up to which records are already included in the metrics.
 
-        Records that all shards had at take_up() were counted by their sender, or never will be.
+        Records that all shards had applied before take_up() are treated as included.
         """
         counted, all_had = dict(self.ledger.positions), oldest(self.states)
         for name in self._names():
@@ -125,7 +127,7 @@ class AssignedStream:
 
     @property
     def is_even(self) -> bool:
-        """Whether all shards are at the same positions, with no push in flight."""
+        """Whether all shards have applied the stream up to the same offsets, with no push in flight."""
         return self._is_settled and not self.uneven
 
     def take_up(self, shards: Sequence[ShardHandle], suspects: list[int]) -> RoutingClient:
@@ -153,7 +155,7 @@ class AssignedStream:
         return [name_in_pass(partition, number) for number in range(self._passes)]
 
     def account(self, outcomes: Iterable[Outcome]) -> None:
-        """Record the outcomes of batches, in stream order."""
+        """Add the results of trained batches to the metrics and stream offsets, in stream order."""
         for prepared, learned in outcomes:
             spans = spans_of(prepared.batch)
             if self._doubts:
@@ -168,7 +170,7 @@ class AssignedStream:
                     del self.uneven[span.partition]
 
     def leave(self, learner: Learner) -> None:
-        """Close a learner, record its completed batches, and remember its in-doubt pushes."""
+        """Close a learner, record its completed batches, and remember the pushes that were not acknowledged."""
         settled, doubtful = learner.close()
         self.account(settled)
         for outcome in doubtful:
@@ -190,7 +192,7 @@ class AssignedStream:
         }
 
     def _settle_doubts(self) -> None:
-        """Record the in-doubt pushes that all shards turn out to have applied."""
+        """Record the unacknowledged pushes that, according to the shards' offsets, were applied after all."""
         lowest = oldest(self.states)
         for spans, outcome in list(self._doubts.items()):
             if all(span.end <= lowest.get(span.partition, 0) for span in spans):
@@ -200,7 +202,7 @@ class AssignedStream:
 def _fence(
     shards: Sequence[ShardHandle], names: Sequence[str], generation: int, suspects: list[int]
 ) -> None:
-    """Fence previous owners at every reachable shard, then raise if any shard was unreachable."""
+    """Make every reachable shard reject the partitions' previous owners. Then raise if any was unreachable."""
     failure: ShardUnavailableError | NotLeadingError | None = None
     for number, shard in enumerate(shards):
         try:

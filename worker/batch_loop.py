@@ -63,8 +63,9 @@ class OpenStream(Protocol):
         windows: Windows | None,
         /,
     ) -> Passes:
-        """partitions: The partition names in the first pass.
-        states: Each shard's positions. Reading starts at the oldest.
+        """Open the partitions, and return an iterator of batches for each pass over the data.
+
+        states: Each shard's stream offsets. Reading starts at the oldest.
         only_uneven: Read only the records that some shards have applied and others have not.
         is_over: Returns whether to end a live stream.
         windows: Aligns the stream with the streams of other workers, if there are any.
@@ -85,10 +86,12 @@ class WorkerSettings:
     """A worker's training settings. Most correspond to keys in the job file's `train` section.
 
     quarantine: This worker's file for rejected records. If None, they are only counted.
-    staleness: See PipelinedLearner. 0 means one call at a time.
+    staleness: How many pushes may be unacknowledged when a batch is pulled. 0 disables pipelining.
     beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
-    lateness_us, max_unusable: The lag at which an example is late, and the allowed unusable fraction.
-    learns_once, compensates: Whether to drop duplicate events, and to correct delayed gradients (ADR 0070).
+    lateness_us: The event-time lag at which an example counts as late.
+    max_unusable: The largest allowed fraction of rejected records.
+    learns_once: Whether to drop duplicate events.
+    compensates: Whether to correct stale gradients (ADR 0070).
     """
 
     metrics: MetricsSpec
@@ -196,7 +199,7 @@ class BatchLoop:
     def _alignment(
         self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
     ) -> Alignment | None:
-        """Return the alignment with the other workers, or None if this one reads all partitions or none."""
+        """Create the event-time alignment with other workers, or return None if none is needed."""
         shard = client.shards[0]
         if not 0 < len(own.partitions) < own.partitions_in_job or not isinstance(
             shard, AligningShard

@@ -37,7 +37,7 @@ class LeaderConnections:
 
     @contextmanager
     def connecting(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
-        """Yield the handles for the first calls, which may wait seconds for a connection to a host that is gone."""
+        """Yield the shard handles, and let abandon_replaced() cancel calls that hang while connecting."""
         handles = self.to(leaders)
         self._is_connecting = True
         try:
@@ -47,14 +47,14 @@ class LeaderConnections:
                 self._is_connecting = False
 
     def abandon_replaced(self, routing_table: RoutingTable) -> None:
-        """Within connecting(), fail the calls to leaders that a newer routing table no longer has. Thread-safe."""
+        """Close pending connections to shard leaders that the new routing table has replaced. Thread-safe."""
         with self._changing:
             for each in list(self._open) if self._is_connecting else ():
                 if each[0] not in routing_table.leaders:
                     self._open.pop(each).close()
 
     def unavailable(self) -> list[int]:
-        """Return the shards whose latest call got no response. Only remote handles know that."""
+        """Return the numbers of the remote shards whose latest call got no response."""
         return [
             leader.shard
             for (leader, _), handle in self._open.items()

@@ -45,7 +45,7 @@ def delta_of(old: Any, new: Any) -> Delta | None:
 
 
 def with_delta(old: Any, delta: Delta | None) -> Any:
-    """Return the new value. `old` is not changed, and shares its unchanged parts with the result."""
+    """Apply a delta to `old` and return the new value, which shares its unchanged parts with `old`."""
     if delta is None:
         return old
     kind = delta[0]
@@ -105,7 +105,7 @@ def _restored(old: bytes, length: int, compressed: bytes) -> bytes:
 
 
 def _xor(old: bytes, new: Any) -> bytes:
-    """Return `new` with each byte XORed with that of `old`, as far as `old` reaches. Unchanged bytes become 0."""
+    """XOR `new` with `old` over their common length, so that unchanged bytes become 0."""
     result = np.frombuffer(new, np.uint8).copy()
     shared = min(len(old), len(result))
     result[:shared] ^= np.frombuffer(old, np.uint8, shared)

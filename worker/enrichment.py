@@ -1,4 +1,4 @@
-"""Drop duplicate events from each training batch, enrich it, and attach its state updates (ADR 0085)."""
+"""Deduplicate each training batch, fill in its stateful features, and attach its state updates (ADR 0085)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class _InFlight(NamedTuple):
-    """Rows that the shards may not have yet. They are merged by `rule`, or replace the pulled rows."""
+    """State updates that are not yet acknowledged. Reads merge them by `rule`, or overwrite if it is None."""
 
     table: str
     update: StateUpdate
@@ -39,9 +39,9 @@ class _InFlight(NamedTuple):
 
 
 class EnrichingLearner(ForwardingLearner):
-    """A Learner that prepares batches in stream order for another one.
+    """A Learner wrapper that drops duplicate events and fills in stateful features before training.
 
-    Reads include the updates of this worker's unacknowledged batches, so pipelining changes no value.
+    State reads include this worker's unacknowledged updates, so pipelining does not change feature values.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class EnrichingLearner(ForwardingLearner):
         self._in_flight: deque[list[_InFlight]] = deque()
 
     def offer(self, ready: Ready) -> None:
-        """Prepare a batch and pass it on. Raises the errors of a pull."""
+        """Deduplicate a batch, fill in its stateful features, and queue it in the wrapped learner."""
         prepared, keys, are_stale = ready.prepared, ready.prepared.keys, self._changes_ids
         # Duplicates decide which rows the enrichers need, so they are read first.
         if (
@@ -98,7 +98,7 @@ class EnrichingLearner(ForwardingLearner):
     def _enrich(
         self, seen: CountedExamples, updates: dict[str, StateUpdate], in_flight: list[_InFlight]
     ) -> tuple[Examples, int]:
-        """Run the enrichers, adding to `updates` and `in_flight`. Also return the newest counted time."""
+        """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
         examples = Examples.for_training(
             seen.batch,
             seen.groups,
@@ -119,7 +119,7 @@ class EnrichingLearner(ForwardingLearner):
         return examples, max(found.event_ts_us for _, found in results)
 
     def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
-        """Pull rows as they will be once all offered batches are applied."""
+        """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
         for table, later, order, rule in (one for batch in self._in_flight for one in batch):
             if table in wanted and len(order):
@@ -132,7 +132,7 @@ class EnrichingLearner(ForwardingLearner):
 
 
 def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
-    """Copy enriched values into the batch that is trained on. `rows` is CountedExamples.learned."""
+    """Copy stateful feature values into the training batch. `rows` maps its examples to rows of `examples`."""
     if rows is None:
         return replace(batch, columns=examples.columns, dense=examples.dense)
     source = examples.batch
@@ -148,7 +148,7 @@ def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
 
 
 def _without(prepared: Prepared, places: I64) -> Prepared:
-    """Remove the examples of the records at some places. Replayed examples stay."""
+    """Remove the examples of the duplicate records at these stream positions. Replayed examples are kept."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))
     kept = select(batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size)))

@@ -61,7 +61,8 @@ class ExampleLearner(SynchronousLearner):
         model: Model | None = None,
         compensation: Compensation | None = None,
     ) -> None:
-        """model: The model to train, used exclusively until close(). None implies logistic loss.
+        """Create the learner. It uses `model` exclusively until close(). Without a model, the loss is
+        logistic.
 
         Raises WorkerError if the features span several tables or the job has several shards.
         """
@@ -132,14 +133,12 @@ class ExampleLearner(SynchronousLearner):
     def _normalised(
         self, ready: Ready, dense: Mapping[str, F32], quantiles: Mapping[str, F32]
     ) -> ExamplePush:
-        """Convert a batch to examples with normalized dense inputs."""
         inputs = self._normaliser.scores(
             ready.prepared.batch.dense, dense.get(QUANTILES), quantiles
         )
         return replace(self._flat(ready), inputs=inputs, statistics=quantiles)
 
     def _flat(self, ready: Ready) -> ExamplePush:
-        """Convert a batch to examples with raw dense inputs."""
         batch = ready.prepared.batch
         flat = ready.flat or flatten(batch, self._fields)
         return ExamplePush(
@@ -167,7 +166,7 @@ class ExampleLearner(SynchronousLearner):
 
 
 class TieredLearner(ExampleLearner):
-    """A per-example learner for a model on top of a frozen base model, whose logits it adds."""
+    """A per-example learner that adds the logits of a frozen base model to those of the trained model."""
 
     _model: TieredModel
 
@@ -227,7 +226,7 @@ def example_learner(
     stages: Stages,
     compensation: Compensation | None = None,
 ) -> ExampleLearner:
-    """Create the per-example learner for a model. Raises WorkerError as ExampleLearner does."""
+    """Create a model's per-example learner. Raises WorkerError unless there is one table and local shard."""
     kind = ExampleLearner
     if isinstance(model, LayeredModel):
         kind = LayeredLearner

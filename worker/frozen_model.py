@@ -55,7 +55,9 @@ class FrozenModel:
     def __init__(
         self, frozen_s: float, model: Model, layout: FeatureLayout, share: float = 0.02
     ) -> None:
-        """model: Used exclusively by this object.
+        """Create the delayed copy, which lags by `frozen_s` seconds of event time and uses `model`
+        exclusively.
+
         share: The fraction of examples to predict again. A prediction costs about a third of training.
         """
         self._share = share
@@ -73,7 +75,7 @@ class FrozenModel:
         self._rows_copied = 0
 
     def begin(self, shards: Sequence[ShardHandle]) -> None:
-        """Follow these shards from their current positions, which may have been rewound.
+        """Discard the frozen weights, and take future copies from these shards.
 
         Remote shards disable the comparison, because a copy would have to cross the network.
         """
@@ -102,7 +104,7 @@ class FrozenModel:
 
     @property
     def _has_budget(self) -> bool:
-        """Whether the budget covers a copy and enough predictions."""
+        """Whether enough training has been done to pay for another weight copy and its predictions."""
         return (
             self._examples >= _LEAST_EXAMPLES and self._rows >= self._rows_copied + _ROWS_PER_COPY
         )
@@ -131,7 +133,7 @@ class FrozenModel:
         return loss_of(self._model).predictions(logits)
 
     def _predict_due(self, batch: Batch) -> FrozenPredictions | None:
-        """Predict the examples for which the copy has the right age, as far as the budget allows."""
+        """Predict with the frozen weights on examples for which their age is 1 to 1.5 times the delay."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
         rows: I64 = ripe[: int(self._examples)]

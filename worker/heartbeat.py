@@ -27,13 +27,13 @@ WorkerPhase = Literal["waiting", "learning", "held", "finished", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """The stream partitions that one worker reads, starting from the shards' positions.
+    """The stream partitions that the coordinator assigns to one worker.
 
-    generation: The fencing number, which is higher than any earlier one for these partitions.
-    state: The stream's known state when the assignment was made.
-    continues: The job's only worker resumes counting from `state`. If False, only the event-time guard and
-        the counted positions are restored. Each worker then counts from zero, the coordinator sums the
-        counts, and a metrics window that was open loses its exact AUC.
+    generation: The fencing token, which is higher than any earlier one for these partitions.
+    state: The stream offsets and metrics known when the assignment was made.
+    continues: Whether the worker, as the job's only one, resumes the metrics in `state`. Otherwise each
+        worker counts from zero, the coordinator sums the counts, and an open metrics window loses its exact
+        AUC.
     partitions_in_job: The total number of partitions across all workers.
     """
 
@@ -50,14 +50,14 @@ class WorkerHeartbeat:
     """A worker's status report to the coordinator.
 
     process: A random ID that changes whenever the worker's process starts.
-    generation: The generation of the current assignment, if any.
-    state, counted: The metrics under this assignment (and earlier, if `continues`), and their positions.
-    barrier, responded: The barrier at which the worker is paused, and the latest state_request served.
+    generation: The fencing token of the current assignment, if any.
+    state, counted: The worker's metrics, and the stream offsets that those metrics cover.
+    barrier, responded: The pause request that the worker is paused for, and the latest state_request served.
     suspects: The shards that do not respond.
     stages: Total seconds by stage (read, pull, compute, push, wait).
     error, unread: Why the worker failed, which stops the job, and why its source is currently unreadable.
     stalled_s, stalled_at: How long, and at which stage, training has stalled although data is available.
-    routing_version: The routing table that the phase refers to. Other leaders may lack the finished work.
+    routing_version: The version of the routing table under which `phase` was reached.
     """
 
     worker: int
@@ -91,7 +91,7 @@ class DesiredWorkerState:
     assignment: The partitions to read, if any.
     barrier: If set, pause with no call in flight and report this number.
     state_request: When this increases, report the current state for a checkpoint.
-    wait: After that report, pause until this is cleared, so that shards seal an epoch between batches.
+    wait: After that report, pause until this is cleared, so that the checkpoint falls between two batches.
     """
 
     routing_table: RoutingTable

@@ -1,7 +1,7 @@
-"""Heartbeats between processes: each message carries only what has changed since the previous one.
+"""Delta-encoded heartbeats, in which each message carries only the changes since an earlier exchange.
 
-Both ends still see whole states. A delta names its base, the exchange that it builds on. If the coordinator does not have
-that base, because it was restarted or a message came very late, the worker sends the whole heartbeat at once.
+Each delta identifies the earlier exchange that it is relative to. If the coordinator does not have that
+exchange, for example after a restart, the worker immediately resends the full heartbeat.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ExchangeId = tuple[str, int]
 
 
 class HeartbeatDelta(NamedTuple):
-    """A heartbeat encoded relative to the exchange `base`, or whole if `base` is None."""
+    """A heartbeat encoded as the changes since the earlier exchange `base`, or in full if `base` is None."""
 
     worker: int
     exchange: _ExchangeId
@@ -32,9 +32,9 @@ class HeartbeatDelta(NamedTuple):
 
 
 class DesiredDelta(NamedTuple):
-    """A desired state encoded relative to the response in the request's base exchange.
+    """The coordinator's response to a heartbeat, with the desired state encoded as a delta.
 
-    is_accepted: False if the coordinator does not have that base.
+    is_accepted: False if the coordinator does not have the earlier exchange that the heartbeat refers to.
     busy: Why the coordinator rejects heartbeats for now. Raising through Ray would cost far more CPU.
     """
 
@@ -54,7 +54,7 @@ _NO_BASE = _Exchange()
 
 
 class DeltaSender:
-    """The worker's end of the exchange. `send` calls DeltaReceiver.receive. Not thread-safe."""
+    """Sends a worker's heartbeats as deltas through `send`, and decodes the responses. Not thread-safe."""
 
     def __init__(self, send: Callable[[HeartbeatDelta], DesiredDelta]) -> None:
         self._send = send
@@ -84,7 +84,7 @@ class DeltaSender:
 
 
 class DeltaReceiver:
-    """The coordinator's end of the exchange, for all workers. Thread-safe."""
+    """Decodes the delta-encoded heartbeats of all workers for the coordinator. Thread-safe."""
 
     def __init__(self, respond: Callable[[WorkerHeartbeat], DesiredWorkerState]) -> None:
         self._respond = respond
@@ -92,7 +92,7 @@ class DeltaReceiver:
         self._known: dict[int, tuple[_Exchange, ...]] = {}
 
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
-        """Rebuild a heartbeat and respond to it."""
+        """Decode a delta-encoded heartbeat, and return the worker's desired state as a delta."""
         known = (_NO_BASE, *self._known.get(request.worker, ()))
         base = next((one for one in known if one.id == request.base), None)
         if base is None:

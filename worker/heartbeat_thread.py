@@ -110,7 +110,7 @@ class HeartbeatThread:
             )
 
     def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
-        """Report under this assignment from now on, starting from `state`."""
+        """Switch the heartbeats to a new partition assignment, starting from the metrics in `state`."""
         with self._changed:
             self._state = replace(
                 self._idle,
@@ -133,7 +133,7 @@ class HeartbeatThread:
     ) -> None:
         """Set the worker's phase, and send a heartbeat immediately if the status changed.
 
-        Has no effect if a new desired state has arrived since `received` was `seen`.
+        seen: The value of `received` that the caller acted on. If it has changed since, the call is ignored.
         """
         with self._changed:
             if seen != self._received:
@@ -167,12 +167,12 @@ class HeartbeatThread:
     def keep(
         self, state: WorkerState, counted: Positions, observed: Observed | None = None
     ) -> None:
-        """Set the state, counted positions and guard summary to report. Do not mutate them afterwards."""
+        """Set the metrics, stream offsets and guard data for later heartbeats. Do not mutate them afterwards."""
         with self._changed:
             self._state = replace(self._state, state=state, counted=counted, observed=observed)
 
     def respond(self, state_request: int) -> None:
-        """Report that the state last passed to keep() fulfills this state request."""
+        """Tell the coordinator that the reported worker state answers its checkpoint request `state_request`."""
         with self._changed:
             self._state = replace(self._state, responded=state_request)
             self._is_urgent = True

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 
 class Ready(NamedTuple):
-    """A batch with its row lookups by table, which are empty if the learner does its own lookups.
+    """A batch that is ready for a learner, with its deduplicated feature IDs by table (`lookups`).
 
-    `state` holds the updates to push with the gradients. `flat` holds precomputed fids by example.
+    `state` holds the updates to push with the gradients. `flat` holds the feature IDs ordered by example.
     """
 
     prepared: Prepared
@@ -88,9 +88,9 @@ class Learner(Protocol):
         ...
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Stop making calls, and return the uncollected outcomes and the in-doubt outcomes.
+        """Stop making calls, and return the uncollected outcomes and the outcomes of unacknowledged pushes.
 
-        A push is in doubt if it is unknown whether any shard applied it. Its outcome assumes that it was.
+        An unacknowledged push may or may not have reached the shards. Its outcome assumes that it did.
         """
         ...
 
@@ -139,7 +139,7 @@ class SynchronousLearner:
     needs_lookups = True
 
     def __init__(self, generation: int, stages: Stages) -> None:
-        """generation: The fencing number that every push carries."""
+        """Create the learner. `generation` is the fencing token that is sent with every push."""
         self._generation = generation
         self._stages = stages
         self._next: Ready | None = None
@@ -194,7 +194,7 @@ class BatchLearner(SynchronousLearner):
         stages: Stages,
         compensation: Compensation | None = None,
     ) -> None:
-        """`model` is used exclusively until close(). `compensation` is None if no other worker pushes."""
+        """Create the learner, which uses `model` exclusively. `compensation` corrects for stale gradients."""
         super().__init__(generation, stages)
         self._compensation = compensation
         self._model = model
@@ -255,7 +255,7 @@ def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
 
 
 def flattened(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Yield flattened batches for a per-example learner. Benchmark: benchmarks.train, lr_vs_vw."""
+    """Yield batches with their feature IDs flattened by example, for a per-example learner."""
     try:
         for prepared in batches:
             yield Ready(prepared, {}, flat=flatten(prepared.batch, layout.fields))

@@ -41,13 +41,12 @@ _SCORED_TOGETHER = 8_192
 
 
 class Ledger:
-    """The metrics, quarantine counts and positions of the stream so far. Not thread-safe.
+    """A worker's running totals: metrics, quarantine counts and stream offsets. Not thread-safe.
 
     validating: Whether predictions count in the metrics, which they do only in the first pass.
-    positions: The recorded position by partition. Records replayed for a lagging shard are not recounted.
+    positions: The recorded offset by partition. Records replayed for a lagging shard are not recounted.
     late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
     retimed, repeated: The number of examples with a corrected event time, and of dropped duplicates.
-
     Other objects may read `metrics` and `quarantine` between batches.
     """
 
@@ -129,7 +128,7 @@ class Ledger:
             self.metrics.restore(state.metrics)
 
     def begin_at(self, state: WorkerState | None) -> None:
-        """Reset the counts, and skip the records that `state` has already counted."""
+        """Reset the counts to zero, and ignore later replays of records that `state` already covers."""
         self.metrics.begin_after({} if state is None else state.metrics)
         self.examples = self.batches_dropped = self.positions_skipped = 0
         self.late = self.retimed = self.repeated = 0
@@ -247,7 +246,7 @@ class Ledger:
         self._usability.record(count, rejected, learned.dropped)
 
     def _record_times(self, event_ts_us: I64) -> None:
-        """Advance the event clock, and count late examples in the first pass."""
+        """Update the latest event time seen, and count late examples in the first pass."""
         if not len(event_ts_us):
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)

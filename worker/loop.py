@@ -80,7 +80,8 @@ class WorkerLoop:
         on_batch: BatchObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
     ) -> None:
-        """connect: Creates a handle to a leader without calling it.
+        """Create the worker loop. `connect` must create a handle to a shard leader without calling it.
+
         coordination: Must raise JobBusyError within its own deadline if the coordinator is unreachable.
         unread: Returns why the source is currently unreadable, or None.
         """
@@ -150,7 +151,7 @@ class WorkerLoop:
         return None
 
     def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """Return the desired state, if any, after serving a checkpoint's request for state or a pause."""
+        """Return the latest desired state, if any, after handling a checkpoint's request to report and pause."""
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired
             if now is None:
@@ -254,7 +255,7 @@ class WorkerLoop:
     def _learn(
         self, stream: AssignedStream, desired: DesiredWorkerState, seen: int, stop: threading.Event
     ) -> None:
-        """Acquire the shards and train. Before a barrier, train only until the shards are level."""
+        """Acquire the partitions and train. If a pause is requested, only let lagging shards catch up."""
         leaders = [leader for leader in desired.routing_table.leaders if leader is not None]
         self._has_ended, self._leaders = False, ()
         suspects: list[int] = []

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Flight:
-    """A batch in the pipeline. Once `admitted`, it may be computed as soon as its pull completes."""
+    """A batch in the pipeline. `admitted` is set once the staleness bound allows its pull to start."""
 
     number: int
     ready: Ready
@@ -59,7 +59,7 @@ class PipelinedLearner:
         stages: Stages,
         compensation: Compensation | None = None,
     ) -> None:
-        """`model` is used exclusively until close(). `generation` is the pushes' fencing number."""
+        """Create the learner, which uses `model` exclusively. `generation` is the pushes' fencing token."""
         if staleness < 1:
             raise ValueError(
                 f"staleness must be at least 1, not {staleness}; use BatchLearner for 0"
@@ -128,13 +128,12 @@ class PipelinedLearner:
             return settled
 
     def land(self) -> None:
-        """Wait until no push is in flight."""
         with self._stages.spent_on("push"), self._changed:
             self._changed.wait_for(lambda: not self._flying or self._failure is not None)
             self._raise_failure()
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Stop making calls, and return the uncollected and the in-doubt outcomes. See Learner.close."""
+        """Stop making calls, and return the uncollected outcomes and the outcomes of unacknowledged pushes."""
         with self._calling, self._changed:
             self._closed = True
             settled, self._settled = self._settled, []
@@ -149,12 +148,11 @@ class PipelinedLearner:
         return settled, doubtful
 
     def sweep(self, deadline_s: float) -> bool:
-        """After close(), wait until no push is in flight. Return False on timeout."""
         self._thread.join(deadline_s)
         return not self._thread.is_alive()
 
     def _next(self) -> _Flight:
-        """Wait until the next batch is admitted, and return it."""
+        """Wait until the staleness bound allows the next batch to be computed, and return that batch."""
         with self._changed:
             flight = self._ahead[0]
             self._changed.wait_for(lambda: flight.admitted or self._failure is not None)
@@ -227,7 +225,8 @@ class PipelinedLearner:
             self._changed.notify_all()
 
     def _acknowledge(self) -> None:
-        """Run the second thread, which waits for each push in order and starts the pulls that it allows.
+        """Wait for each push's acknowledgment in order, and start the next pulls. Runs in the background
+        thread.
 
         The thread collects every started push, even after an error or close().
         """

@@ -31,7 +31,7 @@ class _Marks(NamedTuple):
 
 
 class _Line(NamedTuple):
-    """A line for the file; once it is written, marks[partition] becomes upto."""
+    """A line to append to the dead-letter file, with the partition offset to record once it is written."""
 
     marks: dict[str, int]
     partition: str
@@ -97,7 +97,6 @@ class Quarantine:
 
     @property
     def state(self) -> QuarantineState:
-        """A copy of the current counts."""
         return QuarantineState(
             self.records,
             self.dropped_batches,
@@ -142,7 +141,7 @@ class Quarantine:
         return len(new)
 
     def drop_batch(self, spans: Spans, reason: str) -> bool:
-        """Count and write a dropped batch. Return False if it is a replay."""
+        """Count a dropped batch and write it to the dead-letter file. Return False if it was already counted."""
         if not self._count_batch(spans, reason):
             return False
         marks, first = self._written.batches, spans[0]

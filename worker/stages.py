@@ -1,4 +1,4 @@
-"""Accounting of a worker's time by stage."""
+"""Measure the time that a worker spends reading, pulling, computing, pushing and waiting."""
 
 from __future__ import annotations
 
@@ -48,5 +48,4 @@ class Stages:
 
     @property
     def seconds(self) -> dict[str, float]:
-        """A copy of the total seconds by stage."""
         return dict(self._seconds)

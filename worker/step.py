@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 
 class BatchState(NamedTuple):
-    """The state updates that are pushed with a batch's gradients.
+    """The state table updates, such as counters and histories, that are pushed with a batch's gradients.
 
     event_ts_us: The time of the newest counted event, which may be later than the trained examples.
-    survives_drop: Whether the updates are pushed even if the gradients are dropped. Counted events
-        happened either way, and their keys must keep duplicates from being counted.
+    survives_drop: Whether the updates are pushed even if the gradients are dropped, because the counted
+        events still happened.
     """
 
     updates: Mapping[str, StateUpdate] = MappingProxyType({})
@@ -97,7 +97,7 @@ class TrainingStep:
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
     def push(self, generation: int, state: BatchState = NO_STATE) -> Push:
-        """Build the push for this step, with the sender's fencing number `generation`."""
+        """Build the message that sends this step's updates to the shards. `generation` is the fencing token."""
         if self.dropped is not None and not state.survives_drop:
             state = NO_STATE
         head = self.spans, max(self.event_ts_us, state.event_ts_us), self.ingest_us, generation
@@ -125,10 +125,10 @@ class TrainingStep:
 
 @dataclass(frozen=True, slots=True)
 class Compensation:
-    """Delay compensation, which adds to a push the data that shards need to correct it (ADR 0070).
+    """Adds to each push the data that shards need to correct stale gradients (delay compensation, ADR 0070).
 
-    fields: The number of rows per example.
-    batch_size: Smaller batches count proportionally less in a dense step. With 1, all count equally.
+    fields: The number of embeddings per example.
+    batch_size: The full batch size. Smaller batches get proportionally less weight in dense updates.
     """
 
     fields: int
@@ -140,20 +140,20 @@ class Compensation:
         return Origin(pulled.versions, min(size / self.batch_size, 1.0), self.fields)
 
     def applied_to(self, step: TrainingStep, prepared: Prepared, pulled: Pulled) -> TrainingStep:
-        """Return the step with its origin and the projections of its rows."""
+        """Return the step with the pulled weight versions and gradient projections for delay compensation."""
         rows = {table: projected(one, pulled.rows[table]) for table, one in step.rows.items()}
         return replace(step, rows=rows, origin=self.origin(prepared, pulled))
 
 
 def projected(gradients: RowGradients, rows: F32) -> RowGradients:
-    """Return the gradients with their projections on the pulled rows."""
+    """Return the gradients together with their projections on the pulled embeddings, for delay compensation."""
     return RowGradients(
         gradients.fids, gradients.grads, gradients.counts, projections(gradients.grads, rows)
     )
 
 
 def empty_step(batch: Batch) -> TrainingStep:
-    """Return a step without examples, which only advances positions."""
+    """Return a training step without gradients, which only advances the shards' stream offsets."""
     return TrainingStep(
         spans_of(batch),
         int(batch.event_ts_us.max(initial=0)),
@@ -244,7 +244,7 @@ def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> TrainingS
 
 
 def names_of(batch: Batch) -> dict[str, StateUpdate]:
-    """Return the updates that store the names of the batch's IDs."""
+    """Return the state updates that store the original strings of the batch's feature IDs."""
     encoded = {} if batch.names is None else encoded_names(*batch.names)
     return {table: StateUpdate(*rows) for table, rows in encoded.items()}
 
@@ -255,7 +255,7 @@ def not_finite(error: NonFiniteGradientError) -> str:
 
 
 def spans_of(batch: Batch) -> Spans:
-    """Return the batch's stream spans. Raises WorkerError if it has none."""
+    """Return the ranges of stream offsets that the batch covers. Raises WorkerError if it has none."""
     if not batch.spans:
         raise WorkerError("a training batch needs spans; assemble the batch from a stream")
     return batch.spans

@@ -115,7 +115,7 @@ class Usability:
     def record(
         self, records: int, rejected: Sequence[RejectedRecord], dropped: str | None = None
     ) -> None:
-        """Record a batch and its rejected records. `dropped` is why the rest were unusable, if they were."""
+        """Count a batch's records and rejections. `dropped` is the reason if the whole batch was dropped."""
         if self._max_share is None or not records:
             return
         blamed = Counter((one.reason, _cut(one.value)) for one in rejected)
@@ -132,8 +132,8 @@ class Usability:
     def check(self, *, has_ended: bool = False, has_learned: bool = True) -> None:
         """Raise UnusableDataError if too many records are unusable.
 
-        Until the stream ends, the unread rest of the window counts as usable. A very short stream with no
-        usable record fails only if `has_learned` is False.
+        Before the stream ends, the fraction is taken of a full window of WINDOW_RECORDS. Fewer than ten
+        unusable records only raise if no record was usable and `has_learned` is False.
         """
         if self._max_share is None or not self._unusable:
             return

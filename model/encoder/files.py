@@ -30,10 +30,11 @@ _EXTERNAL_DATA = f"{MODEL}?data"
 
 @dataclass(frozen=True, slots=True)
 class EncoderSpec:
-    """A sentence encoder and its settings, from model.features.vector.EncodedText.
+    """The name and settings of a sentence encoder for a text feature.
 
-    folder: The base directory for a relative name. is_legacy: Ignore the declared recipe, as the release that
-        wrote the store did. checksum: The expected checksum of the files and recipe, or None to accept any.
+    folder: The base directory for a relative name.
+    is_legacy: Use mean pooling and ignore the encoder's config files, as earlier releases did.
+    checksum: The expected checksum of the encoder's files and settings, or None to accept any.
     """
 
     name: str
@@ -110,7 +111,7 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
 
 
 def _cached(hub: Any, source: str, revision: str | None) -> Path | None:
-    """Return the folder of a revision in the hub's cache, which is named by its commit."""
+    """Return the directory of a model revision in the Hugging Face cache, or None if it is not cached."""
     try:
         for file in (MODEL, TOKENIZER):
             found = hub.hf_hub_download(source, file, revision=revision, local_files_only=True)
@@ -120,7 +121,7 @@ def _cached(hub: Any, source: str, revision: str | None) -> Path | None:
 
 
 def _download(hub: Any, source: str, revision: str | None) -> Path:
-    """Download a revision and return its folder. The model comes last, so that an interrupted download is not taken as complete."""
+    """Download a model revision and return its directory. The ONNX file is last, and marks it complete."""
     found = hub.snapshot_download(
         source,
         revision=revision,
@@ -132,7 +133,7 @@ def _download(hub: Any, source: str, revision: str | None) -> Path:
 
 
 def _recipe_of(spec: EncoderSpec) -> Recipe | None:
-    """Return the recipe if it does not depend on the encoder's files."""
+    """Return fixed pooling settings for the default or a legacy encoder, or None to read its config files."""
     if spec.is_legacy:
         return Recipe(pooling=("mean",))
     is_default = spec.name in (DEFAULT_ENCODER, _DEFAULT_COPY) and not spec.is_folder
@@ -153,7 +154,7 @@ def _read(spec: EncoderSpec, path: Path, revision: str | None) -> EncoderFiles:
 
 
 def _checksum(path: Path, recipe: Recipe) -> str:
-    """Hash everything that determines the vectors. Stores hold the result, so it must stay the same in later releases."""
+    """Hash the encoder's files and settings. Checkpoints store the hash, so keep it stable across releases."""
     settings = (recipe.prompt, recipe.lowercase, recipe.max_tokens, recipe.pools_prompt)
     digest = xxh3_64(repr((*settings, *(recipe.pooling or ("mean",)))).encode())
     for step in recipe.steps:

@@ -82,7 +82,7 @@ class Recipe:
 
 
 def read_recipe(folder: Path) -> Recipe:
-    """Read the recipe of the encoder in a folder. Raises ValueError for a step that is not supported, and OSError."""
+    """Read an encoder's preprocessing and pooling settings. Raises ValueError for an unsupported step."""
     pooling = _config(folder / "1_Pooling/config.json")
     steps: list[Callable[[F32], F32]] = []
     for module in _config(folder / "modules.json"):
@@ -117,7 +117,7 @@ def _config(file: Path) -> Any:
 
 
 def _token_limit(folder: Path) -> int:
-    """Return the lower of the limits of the tokenizer and the model."""
+    """Return the maximum sequence length that both the tokenizer and the model support."""
     limits = (
         _config(folder / "tokenizer_config.json").get("model_max_length"),
         _config(folder / "config.json").get("max_position_embeddings"),

@@ -101,7 +101,7 @@ class TextEncoder:
         return [one for one, is_real in each if is_real]
 
     def _encoded(self, text: str) -> F32:
-        """Encode one text without padding. In a batch, its last bits would depend on the other texts."""
+        """Encode one text by itself. Batching would make the rounding errors depend on the other texts."""
         recipe = self._recipe
         tokens = self._tokens(recipe.prompt + text[: self._max_characters]) or [0]
         if len(tokens) > recipe.max_tokens:
@@ -127,7 +127,7 @@ class TextEncoder:
 
 @cache
 def text_encoder(spec: EncoderSpec) -> TextEncoder:
-    """Load an encoder, once in each process. Raises ModelError, also if its files differ from the pinned ones."""
+    """Load and cache a text encoder. Raises ModelError if loading fails or the checksum does not match."""
     files = encoder_files(spec)
     if spec.checksum not in (None, files.checksum):
         raise ModelError(

@@ -1,4 +1,4 @@
-"""Attributes: the last known value of a feature for each ID, for examples that lack the value."""
+"""Store the last known value of a feature per ID, such as an item's price, and fill it in when missing."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 
 @dataclass(frozen=True)
 class Attributes(Enricher):
-    """Fills in the features that have `attribute_of`, and their crosses.
+    """Fills in missing values of `attribute_of` features from stored values, and recomputes their crosses.
 
-    A row stores an ID, or the 32 bits of a dense input.
+    Each stored row holds a feature ID or the 32 bits of a numeric input.
 
     numbers: The names of all dense inputs.
-    filtered: The features whose exact values are stored too, in two more rows each.
+    filtered: The numeric features used in filters. Their exact values are stored in two extra rows.
     """
 
     features: tuple[Feature, ...]
@@ -118,9 +118,9 @@ class Attributes(Enricher):
         return Enriched(keys.fids, rows, updates)
 
     def exact(self, feature: Numeric, batch: Batch, pull: Pull) -> Exact:
-        """Return the stored value of a filtered feature for each example; NaN if there is none.
+        """Return each example's stored exact value of a numeric feature, or NaN if none is stored.
 
-        A store that was written without exact values has only the input, from which the value is estimated.
+        If an older checkpoint has only the transformed model input, the value is estimated from that input.
         """
         examples = Examples(batch)
         fids, places = examples.keys(_exact_keys(feature))
@@ -138,7 +138,7 @@ class Attributes(Enricher):
         return found
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        """Log IDs and numbers as integers of their bits, which every format preserves."""
+        """Return the attribute values for the impression log, as integer bit patterns to avoid rounding."""
         return {
             served_column(one): pa.array(
                 identities(batch.columns[one.name].fids)
@@ -172,13 +172,13 @@ class Attributes(Enricher):
 
 
 def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
-    """Return the keys of a filtered feature's rows: of the input, and of both parts of the exact value."""
+    """Return the keys of the rows that store a number's model input and both parts of its exact value."""
     owner, salt = attribute_key_of(feature)
     return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]
 
 
 def attribute_key_of(feature: Feature) -> tuple[str, np.uint64]:
-    """Return the feature that owns an attribute, and a salt that depends on its column and settings."""
+    """Return the ID feature that an attribute belongs to, and a salt hashed from the attribute's settings."""
     settings = sorted((k, str(v)) for k, v in feature.identity().items() if k not in _BESIDE)
     salt = xxh3_64_intdigest(repr((feature.kind, settings)).encode()) & IDENTITY_MASK
     return feature.attribute_of or "", np.uint64(salt)

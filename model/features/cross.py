@@ -73,7 +73,7 @@ class Cross(FidFeature):
         return self.crossed(done)
 
     def crossed(self, done: Mapping[str, FidColumn]) -> FidColumn:
-        """Hash the members' feature IDs in order. A multi-valued member gives one result per value."""
+        """Hash the crossed features' IDs into one ID per example (or per value, if multi-valued)."""
         members = [done[name] for name in self.of]
         offsets = next((m.offsets for m in members if m.offsets is not None), None)
         prefix = slot_prefix(self.name, self.slot)

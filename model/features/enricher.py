@@ -1,4 +1,4 @@
-"""Enrichers fill in features from state tables, by the same code in training and serving (ADR 0085)."""
+"""Enrichers fill in stateful features, such as histories and counts, in training and serving (ADR 0085)."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 class Keys(NamedTuple):
-    """The rows that a batch needs.
+    """The keys of the state table rows that a batch needs.
 
-    fids: uint64[u], unique.
+    fids: The unique keys, uint64[u].
     places: int64[k, n], the index in `fids` of each example's k keys, or -1 for no key.
     """
 
@@ -54,14 +54,14 @@ class Enriched(NamedTuple):
 
 @dataclass(slots=True)
 class Examples:
-    """A batch while it is enriched. Enrichers write to `columns` and `writable_dense()`, not to `batch`.
+    """A batch whose stateful features are being filled in. Write to `columns` and `writable_dense()`.
 
     slates: The index at which each slate begins, and the end of the last. None means one slate.
-    ticks: The tick of each example in training, or None in serving.
+    ticks: The time bucket of each example in training, or None in serving.
     now_us: In serving, the event time at which state is read.
-    views: Which examples are impressions; the others are actions on earlier ones. None means all.
+    views: A mask of the impressions, as opposed to later user actions. None means all examples.
     numbers: The values of FeatureSpec.counted_numbers, if there are any.
-    needs_inputs: False if no example is trained on, so that only the updates matter.
+    needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
     """
 
@@ -82,7 +82,7 @@ class Examples:
 
     @classmethod
     def for_training(cls, batch: Batch, groups: I64 | U64, **options: Any) -> Examples:
-        """Wrap a batch in stream order. `groups` has a number for each example, equal within a slate."""
+        """Wrap a training batch that is in stream order. `groups` identifies the slate of each example."""
         slates, ticks = np.empty(batch.size + 1, np.int64), np.empty(batch.size, np.int64)
         # One kernel, because NumPy would release the GIL at each step and wait to get it back.
         count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
@@ -95,9 +95,10 @@ class Examples:
         return self.dense
 
     def keys(self, keys: Sequence[tuple[str, np.uint64]]) -> Keys:
-        """Return a key for each ID of some features, skipping missing IDs and placeholders.
+        """Return the state table keys for the IDs of the given features, skipping missing and placeholder
+        IDs.
 
-        keys: Pairs of a feature name and a 48-bit salt. The salt keeps apart several rows of one ID.
+        keys: Pairs of a feature name and a 48-bit salt. Different salts give one ID separate rows.
         """
         ids = [self.columns[name].fids for name, _ in keys]
         salted = [fids ^ salt for fids, (_, salt) in zip(ids, keys, strict=True)]
@@ -106,16 +107,16 @@ class Examples:
         return Keys(fids, places.reshape(len(keys), -1))
 
     def enriched(self) -> Batch:
-        """Return the batch with all that was filled in."""
+        """Return the batch with the filled-in feature values."""
         return replace(self.batch, columns=self.columns, dense=self.dense)
 
 
 class Enricher(ABC):
-    """Fills in features from one state table. Subclasses are frozen dataclasses; see ENRICHERS.
+    """The base class for filling in stateful features, such as histories or counts, from a state table.
 
-    table: The name of the state table, which starts with "@". width: The words in each row.
-    features: The features that it fills in. key_features: The features whose IDs form its keys.
-    expires: Whether rows have a TTL. Each read in training then renews it.
+    table, width: The name of the state table, which starts with "@", and the number of words per row.
+    features, key_features: The features to fill in, and the features whose IDs form the table's keys.
+    expires: Whether rows have a TTL, which each read during training renews.
     """
 
     if TYPE_CHECKING:
@@ -135,24 +136,24 @@ class Enricher(ABC):
 
     @property
     def id_columns(self) -> tuple[str, ...]:
-        """The ID features that it changes."""
+        """The names of the categorical features that this enricher fills in."""
         return tuple(one.name for one in self.features if isinstance(one, FidFeature))
 
     @property
     def served_columns(self) -> tuple[str, ...]:
-        """The columns that as_served() reads."""
+        """The names of the impression log columns that hold the feature values used in serving."""
         return tuple(map(served_column, self.features))
 
     @abstractmethod
     def keys(self, examples: Examples) -> Keys:
-        """List the rows that the examples need."""
+        """Return the keys of the state table rows that the examples need."""
 
     @abstractmethod
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
-        """Give each example the state from just before its slate, and return the updates.
+        """Fill in each example's features from the state before its slate, and return the state updates.
 
-        `rows` are those of `keys`, and may be modified. Use `pull` only for keys that depend on them.
-        The result is ignored in serving.
+        `rows` holds the rows for `keys` and may be modified. Call `pull` only for further keys that depend on
+        those rows. The result is ignored in serving.
         """
 
     @abstractmethod
@@ -161,11 +162,11 @@ class Enricher(ABC):
 
     @abstractmethod
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
-        """Return the batch with the logged values of its records, and defaults for values still missing."""
+        """Return the batch with the feature values logged at serving time, and defaults for missing values."""
 
 
 class Enrichment:
-    """Runs enrichers in order. Enrichers whose keys are known at the same point share one pull."""
+    """A pipeline that runs enrichers in order, and combines their table reads into as few pulls as possible."""
 
     def __init__(self, enrichers: Sequence[Enricher]) -> None:
         # Each enricher, with those whose rows are pulled just before it runs.
@@ -176,7 +177,7 @@ class Enrichment:
             known_at |= dict.fromkeys(one.id_columns, at + 1)
 
     def run(self, examples: Examples, pull: Pull) -> list[tuple[Enricher, Enriched]]:
-        """Fill in the examples, and return the updates of each enricher."""
+        """Fill in the stateful features of the examples, and return each enricher's state updates."""
         keys: dict[str, Keys] = {}
         rows: dict[str, F32] = {}
         results = []
@@ -194,5 +195,5 @@ class Enrichment:
 
 
 def served_column(feature: Feature) -> str:
-    """Return the name of the impression column with the value that the model was given."""
+    """Return the name of the impression log column that holds a feature's value at serving time."""
     return f"{feature.name} as served"

@@ -1,4 +1,4 @@
-"""Read and append the entries of AppendLatest rows, for histories, attributes and vectors."""
+"""Read and append entries in state rows that keep the latest values, for histories, attributes and vectors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRY_WIDTH = ENTRY + ORDER_WORDS
 
 
 class SequenceEntries(NamedTuple):
-    """Which of n examples append an entry, and the 48-bit value of each."""
+    """The values that a batch appends to state rows: a mask of the appending examples, and 48 bits for each."""
 
     happened: Bool
     bits: I64
@@ -52,5 +52,5 @@ def is_missing(fids: U64) -> Bool:
 
 
 def identities(fids: U64) -> I64:
-    """Return the low 48 bits of feature IDs. As feature values, they give the same IDs again."""
+    """Strip the slot from feature IDs. Using the results as feature values reproduces the same IDs."""
     return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)

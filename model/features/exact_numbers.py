@@ -34,7 +34,7 @@ _MIX = np.uint64(0x9E3779B97F4A7C15)
 
 
 def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
-    """Read a column as numbers_of() does, without rounding. A float32 counts as the decimal that it prints as."""
+    """Read a column as numbers without rounding 64-bit integers. A float32 is read as its printed decimal."""
     column = plain(column)
     if pt.is_float32(column.type) or pt.is_decimal(column.type):
         column = column.cast(pa.string())
@@ -49,10 +49,10 @@ def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
 
 
 def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
-    """Split exact numbers into two 48-bit entries. `inputs` holds the model input of each number.
+    """Encode exact numbers as two 48-bit entries for storage. `inputs` holds each number's model input.
 
-    The second entry ends with a checksum of the first and of the input, because all three are in separate
-    rows.
+    The two entries and the input are stored in separate rows, so the second entry includes a checksum of the
+    other two.
     """
     bits = numbers.real.copy().view(np.uint64)
     high, remainders = bits >> np.uint64(16), (numbers.imag + _OFFSET).astype(np.uint64)
@@ -61,7 +61,7 @@ def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
 
 
 def unpacked(high: U64, low: U64, inputs: F32) -> Exact:
-    """Reverse packed(). Return NaN if the entries are absent (zeros), or do not belong to each other and to the input."""
+    """Decode the exact numbers that packed() encoded. Absent entries and checksum mismatches give NaN."""
     found = (high << np.uint64(16) | low >> np.uint64(32)).view(np.float64).astype(np.complex128)
     found.imag = (low >> np.uint64(20) & np.uint64(0xFFF)).astype(np.float64) - _OFFSET
     found[(low == 0) | (low & np.uint64(0xFFFFF) != _checksum(high, inputs))] = np.nan
@@ -69,6 +69,5 @@ def unpacked(high: U64, low: U64, inputs: F32) -> Exact:
 
 
 def _checksum(high: U64, inputs: F32) -> U64:
-    """Return a 20-bit checksum."""
     found: U64 = (high * _MIX ^ inputs.copy().view(np.uint32)) * _MIX >> np.uint64(44)
     return found

@@ -44,12 +44,12 @@ def attribute_key() -> Any:
 class Feature:
     """The base class of all feature kinds. Each kind is a frozen dataclass that is registered in `KINDS`.
 
-    kind: Its name in a job file. Its docstring and key() fields appear in the job-file reference, along with
-    the common keys in job.features. A field must not shadow a base property that has another meaning.
+    A subclass's docstring and key() fields appear in the job-file reference. A field must not shadow a base
+    property that has another meaning. `kind` is the subclass's name in a job file. `reads` is the input that
+    extract() needs, which lets serving.predict.fast_path compute the feature without Arrow:
 
-    reads: The input that extract() needs, so that serving.predict.fast_path can compute it without Arrow:
     - id: one column, hashed by model.fids, which a kernel can do directly from a request.
-    - number: Rows.numbers() of its columns.
+    - number: InputRows.numbers() of its columns.
     - time: only the event time.
     - features: the IDs of its member features.
     - values: anything else from its columns.
@@ -74,7 +74,7 @@ class Feature:
     def of_job(cls, settings: Mapping[str, Any], *, is_unscaled: bool) -> Self:
         """Create the feature from its job-file settings. Raises FeatureError if they are invalid.
 
-        is_unscaled: True if an existing store was trained on the feature's numbers without normalization.
+        is_unscaled: True if the job resumes a model that was trained on this feature without normalization.
         """
         del is_unscaled
         make: Any = cls
@@ -105,12 +105,12 @@ class Feature:
 
     @property
     def attribute_of(self) -> str | None:
-        """The ID feature under which this feature's last value is stored, or None if it is not an attribute."""
+        """The ID feature that this feature describes, such as the item for a price, or None if there is none."""
         return None
 
     @property
     def is_remembered(self) -> bool:
-        """Whether an enricher fills in its values from a state table."""
+        """Whether the feature's values are filled in from stored state, as for histories and attributes."""
         return self.attribute_of is not None
 
     @property
@@ -124,12 +124,12 @@ class Feature:
         return ()
 
     def beside(self, folder: Path) -> Self:
-        """Return the feature with `folder` as the directory in which it finds its external files."""
+        """Return a copy of the feature that looks for its external files, such as an encoder, in `folder`."""
         del folder
         return self
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings that determine the output, for fingerprints. Unused newer ones are omitted."""
+        """Return the settings to hash into the fingerprint. Unset options from later releases are omitted."""
         mine: Any = self
         settings = asdict(mine)
         if self.attribute_of is None:
@@ -137,7 +137,7 @@ class Feature:
         return settings
 
     def meaning(self) -> dict[str, str]:
-        """Return the job-file settings that give the feature's weights their meaning. Stores record them."""
+        """Return the settings that the trained weights depend on. Checkpoints record them to detect changes."""
         return {
             name: number(value) if isinstance(value, float) else str(value)
             for name, value in self.identity().items()
@@ -146,7 +146,7 @@ class Feature:
 
 
 class FidFeature(Feature):
-    """A feature whose IDs have embeddings. `has_own_rows` is False if it shares a member's slot."""
+    """A categorical feature, whose IDs have embeddings. `has_own_rows` is False if it reuses another's."""
 
     __slots__ = ()
 
@@ -169,7 +169,7 @@ class FidFeature(Feature):
 
     @property
     def target(self) -> str | None:
-        """The feature whose earlier IDs this one lists, latest first, or None if its IDs are unordered."""
+        """For a history feature, the name of the item feature whose past IDs it holds. Otherwise None."""
         return None
 
     @property
@@ -178,12 +178,12 @@ class FidFeature(Feature):
         return None
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """Return the feature IDs, given its members' IDs in `done`. Raises FeatureError for a missing column."""
+        """Return the feature IDs of the rows. `done` holds the IDs of the features extracted so far."""
         raise NotImplementedError
 
 
 class ValueFeature(FidFeature):
-    """A feature whose IDs come from one column's values, so the original strings can be kept (`keep_names`)."""
+    """A categorical feature read directly from one column, whose original ID strings can be stored."""
 
     __slots__ = ()
 
@@ -219,7 +219,7 @@ class DenseFeature(Feature):
 
     @property
     def inputs(self) -> tuple[str, ...]:
-        """The names of the dense inputs: the feature's name, then derived names in ps.dense.Parts format."""
+        """The names of the feature's dense inputs. All but the first are prefixed with their index and a tab."""
         return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
 
     def check_request(self, rows: InputRows) -> None:
@@ -232,7 +232,7 @@ class DenseFeature(Feature):
 
     @property
     def without(self) -> float:
-        """The model input for a missing value that has no stored value either."""
+        """The default model input, used if the value is missing and no earlier value is stored."""
         return self.unknown
 
     @property
@@ -241,14 +241,14 @@ class DenseFeature(Feature):
         return 0.0
 
     def extract(self, rows: InputRows) -> F32:
-        """Return float32[n] (or [n, size]) values, 0 if rejected. Raises FeatureError for a missing column."""
+        """Return the feature's dense inputs (float32[n] or [n, size]). Rejected rows get 0."""
         raise NotImplementedError
 
 
 def with_one_id(
     feature: Feature, what: str, name: str, others: Mapping[str, Feature]
 ) -> FidFeature:
-    """Return the feature `name` that `feature` refers to. Raises FeatureError unless it has exactly one ID."""
+    """Look up a referenced feature. Raises FeatureError unless it exists and has one ID per example."""
     found = others.get(name)
     if found is None:
         raise FeatureError(feature.name, f"is {what} of {name!r}, but there is no such feature")

@@ -89,7 +89,7 @@ class History(FidFeature):
         return self.last
 
     def meaning(self) -> dict[str, str]:
-        """Return the settings without `last`, because the length does not change what the weights mean."""
+        """Return the settings that the trained weights depend on. The history length can change freely."""
         return {"pooling": self.pooling}
 
     def among(self, others: Mapping[str, Feature]) -> Self:
@@ -97,14 +97,14 @@ class History(FidFeature):
         return replace(self, slot=thing.slot, table=thing.table)
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
-        """Return no IDs. The Histories enricher fills them in."""
+        """Return an empty column, which the Histories enricher later fills with each example's history."""
         del done
         return FidColumn.empty(rows.size)
 
 
 @dataclass(frozen=True)
 class Histories(Enricher):
-    """Fills in the history features of a job."""
+    """The enricher that fills in each example's history features from stored state, and appends new actions."""
 
     features: tuple[History, ...]
     expires: bool = False

@@ -1,4 +1,4 @@
-"""The feature layout, which is all that a model needs to know about its features."""
+"""The feature layout: the categorical fields and dense inputs that a model is built for."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ class FidField:
 class FeatureLayout:
     """A model's categorical fields and the names of its dense inputs, in specification order.
 
-    normalised: The dense inputs that are quantile-normalized. counted: The number of trailing dense inputs
-        that are statistics. vectors: The features with several inputs, named by DenseFeature.inputs.
+    normalised: The dense inputs that are quantile-normalized.
+    counted: The number of statistics inputs, which come last among the dense inputs.
+    vectors: The names of the vector features, which span several dense inputs.
     """
 
     fields: tuple[FidField, ...]
@@ -67,13 +68,13 @@ class FeatureLayout:
         return len(self.numbers)
 
     def parts(self, dim: int) -> Parts:
-        """Return the feature name and width of each part of a layer input [embeddings | dense inputs]."""
+        """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
         vectors = ((field.name, dim) for field in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
-        """The names of the features in each table, both in order of appearance."""
+        """The feature names grouped by embedding table, in order of appearance."""
         named: dict[str, tuple[str, ...]] = {}
         for one in self.fields:
             named[one.table] = (*named.get(one.table, ()), one.name)

@@ -172,7 +172,7 @@ class Numeric(DenseFeature):
         return self.unknown if self.missing is None else float(self._input(np.array(self.missing)))
 
     def estimated(self, inputs: F32) -> F64:
-        """Invert model inputs to the raw values with the fewest digits that produce them. NaN stays NaN."""
+        """Estimate raw values from model inputs, choosing the shortest decimal that gives each input."""
         with np.errstate(all="ignore"):
             scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
             found = near = self._untransformed(scaled)
@@ -185,7 +185,7 @@ class Numeric(DenseFeature):
         return found
 
     def _untransformed(self, values: F64) -> F64:
-        """Reverse _transformed()."""
+        """Invert the feature's transform, such as log1p."""
         if self.transform == "none":
             return values
         if self.transform == "log1p":
@@ -196,7 +196,6 @@ class Numeric(DenseFeature):
         return np.copysign(sizes, values)
 
     def _scaled(self, rows: InputRows, numbers: Numbers) -> F32:
-        """Return the inputs of a feature with fixed scaling."""
         out = self._input(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
@@ -245,7 +244,7 @@ class Numeric(DenseFeature):
 
 @section
 class Bucketised(FidFeature):
-    """A number converted to the ID of its bucket. Set either `boundaries` or `buckets`."""
+    """A numeric column bucketized into a categorical feature. Set either `boundaries` or `buckets`."""
 
     kind = "bucketised"
     reads = "number"
@@ -323,7 +322,7 @@ class Bucketised(FidFeature):
 def _reject(
     feature: str, column: str, rows: InputRows, numbers: Numbers, bad: Bool, instead: str = ""
 ) -> None:
-    """Reject the rows in `bad` with the first reason that applies. `instead` is advice on the transform."""
+    """Reject the rows in `bad`, each with a reason for its invalid number. `instead` suggests a transform."""
     if numbers.unreadable is not None:
         unreadable = bad & numbers.unreadable
         if unreadable.any():

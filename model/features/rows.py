@@ -49,10 +49,11 @@ class Rejection(NamedTuple):
 
 
 class InputRows:
-    """The input rows of one feature extraction, and the rejections collected for them by row number.
+    """Raw input rows for feature extraction. Also collects the reason for each rejected row.
 
-    columns: The raw record batch, with n rows or a request's one context row. event_ts_us: int64[n].
-    missing: The missing-value markers. shared: One row of further columns that applies to all rows.
+    columns, event_ts_us: The raw record batch and its event times (int64[n]).
+    missing: The strings that mean a missing value.
+    shared: One row of additional columns that applies to all rows, such as a request's user.
     """
 
     def __init__(
@@ -92,7 +93,7 @@ class InputRows:
         return self._columns.column(at)
 
     def optional(self, feature: str, name: str) -> Column | None:
-        """Return scalars() of a column, or None if the column is absent or has the null type."""
+        """Return a column with one value per row, or None if the column is absent or has the null type."""
         return self.scalars(feature, name) if self.says(name) else None
 
     def says(self, name: str) -> bool:
@@ -115,7 +116,7 @@ class InputRows:
         return take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
 
     def identifiers(self, feature: str, name: str) -> Column:
-        """Return a single-valued column ready for model.fids, rejecting rows with invalid values."""
+        """Return a column as integers or strings for ID hashing, and reject rows with invalid values."""
         column, failed = identifiers(self.scalars(feature, name))
         if failed is not None:
             self.reject(failed, feature, name, NOT_TEXT)

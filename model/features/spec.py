@@ -63,11 +63,11 @@ class FeatureSpec:
     features: tuple[Feature, ...]
     missing: MissingTexts = USUAL_MISSING
     computed: tuple[ComputedColumn, ...] = ()
-    # These fill in the features that extract() leaves open, in this order.
+    # These fill in the stateful features after extract(), in this order.
     enrichers: tuple[Enricher, ...] = ()
     # Fixed feature values for inference, by feature name. They override the raw rows.
     held: Mapping[str, float | str] = field(default_factory=dict)
-    # Whether the job's own joiner writes records to be counted, with all columns that enrichers need.
+    # Whether the job's joiner writes view and action records that have all columns that the enrichers need.
     is_tallied: bool = False
     # The feature whose IDs servers recommend, if any.
     recommended: str | None = None
@@ -121,7 +121,7 @@ class FeatureSpec:
 
     @cached_property
     def _held_rows(self) -> Mapping[str, InputRows]:
-        """A single row with the fixed inference value, for each feature that has one."""
+        """A one-row input for each feature that has a fixed value at inference (`in_requests`)."""
         of = {one.name: one.columns[0] for one in self.features if one.name in self.held}
         return {
             name: InputRows(
@@ -134,32 +134,32 @@ class FeatureSpec:
 
     @cached_property
     def enrichment(self) -> Enrichment:
-        """Runs the enrichers."""
+        """The pipeline that fills in stateful features, such as histories and statistics."""
         return Enrichment(self.enrichers)
 
     @cached_property
     def statistics(self) -> Statistics | None:
-        """The enricher of the statistics features, which are the last features, if there are any."""
+        """The enricher that computes the statistics features, or None if the job has none."""
         return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
 
     @property
     def is_live(self) -> bool:
-        """Whether examples are enriched, which happens slate by slate."""
+        """Whether the job has stateful features, such as histories or statistics."""
         return bool(self.enrichers)
 
     @property
     def counts_counters(self) -> bool:
-        """Whether view and action records, if any, are counted on arrival rather than with examples."""
+        """Whether views and actions update state on arrival, without waiting for labeled examples."""
         return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 
     @property
     def logged(self) -> tuple[str, ...]:
-        """The optional record columns that hold the stateful features' values as they were served."""
+        """The names of the optional columns that hold the stateful feature values logged at serving time."""
         return (*logged_statistic_columns(self.statistics), *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
-        """The logged columns that Enricher.as_served() reads."""
+        """The names of the columns that hold the histories and attributes logged at serving time."""
         return tuple(name for one in self.enrichers for name in one.served_columns)
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
@@ -173,7 +173,7 @@ class FeatureSpec:
         return tuple(one for one in numeric if one.attribute_of == self.recommended)
 
     def exact_numbers(self, rows: InputRows) -> Exact | None:
-        """Return the values of filtered_numbers for Batch.exact. extract() rejects the invalid ones."""
+        """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
         found = [
             exact_numbers(rows.aside().scalars(one.name, one.column), self.missing)
             for one in self.filtered_numbers
@@ -210,12 +210,11 @@ class FeatureSpec:
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
-        """The names of the features in each table."""
         return self.layout.tables
 
     @cached_property
     def slots(self) -> dict[int, str]:
-        """The table of each slot."""
+        """The name of the embedding table for each feature slot."""
         return {f.slot: f.table for f in self.with_fids}
 
     @property
@@ -228,7 +227,7 @@ class FeatureSpec:
         return np.array([one.unknown for one in self.dense for _ in range(one.size)], np.float32)
 
     def fingerprint(self) -> str:
-        """Return 16 hex digits that change whenever the same raw row could produce different model inputs."""
+        """Return a 16-digit hex hash of all settings that determine the model inputs for a raw row."""
         described: list[Any] = [[type(f).__name__, f.identity()] for f in self.features]
         if self.missing != USUAL_MISSING:
             described.append([self.missing.texts, self.missing.in_numbers])
@@ -306,7 +305,6 @@ class FeatureSpec:
 
     @cached_property
     def dense(self) -> tuple[DenseFeature, ...]:
-        """The features that are dense inputs."""
         return tuple(f for f in self.features if isinstance(f, DenseFeature))
 
     @property
@@ -317,7 +315,7 @@ class FeatureSpec:
 
     @cached_property
     def in_dependency_order(self) -> tuple[FidFeature, ...]:
-        """The categorical features, with members ordered before the features that combine them."""
+        """The categorical features, ordered so that crosses and histories follow the features they use."""
         ordered = tuple(sorted(self.with_fids, key=lambda f: bool(f.members)))
         return self.with_fids if ordered == self.with_fids else ordered
 
@@ -346,7 +344,7 @@ class _IdBudget:
 
 
 def describe_features(spec: FeatureSpec) -> Features:
-    """Return the ordered feature descriptions that a store records to tell what its weights mean."""
+    """Describe each feature's kind and settings, for the checkpoint store to detect feature changes."""
     return tuple(
         FeatureDescription(
             name=one.name,
@@ -365,7 +363,6 @@ def _all_in(once: InputRows, feature: Feature) -> bool:
 
 
 def _repeated(column: FidColumn, size: int) -> FidColumn:
-    """Repeat one row's feature IDs for `size` rows."""
     if column.offsets is None:
         return FidColumn(np.repeat(column.fids, size))
     offsets = np.arange(size + 1, dtype=np.int64) * len(column.fids)

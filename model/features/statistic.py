@@ -1,4 +1,4 @@
-"""A statistic feature, which is a model input counted from the stream, and the IDs it is counted for."""
+"""Statistic features, which are model inputs such as counts and rates computed per ID from the stream."""
 
 from __future__ import annotations
 
@@ -25,14 +25,17 @@ VIEW = "view"
 
 @dataclass(frozen=True, slots=True)
 class CounterKey:
-    """The key of a statistic: one ID feature or a pair. With `after`, the first is its last acted-on item."""
+    """The ID feature, or pair of ID features, that a statistic is grouped by.
+
+    With `after`, `of` is (user, item), and the item is paired with the last item that the user acted on.
+    """
 
     of: tuple[str, ...]
     after: bool = False
 
     @property
     def name(self) -> str:
-        """The key's name, which starts the names of its statistics."""
+        """The key's name, such as "user & item", which is the prefix of its statistics' names."""
         return (" > " if self.after else " & ").join(self.of)
 
 
@@ -45,9 +48,9 @@ def _name(of: CounterKey, outcome: str, measure: str, window_s: int, context: st
 
 @section
 class Statistic(DenseFeature):
-    """A normalized dense input counted from the stream. `outcome` is VIEW, a label or an averaged column.
+    """A model input computed from the stream, such as an item's click rate over the last hour.
 
-    If a record has a column with the statistic's name, that logged value is used. Nulls are filled in.
+    `outcome` is VIEW, a label or an averaged column. A record column with the statistic's name overrides it.
     """
 
     kind = "statistic"
@@ -77,7 +80,7 @@ class Statistic(DenseFeature):
         return {"scale": "learned", "ids": ", ".join((*self.of.of, *after))}
 
     def extract(self, rows: InputRows) -> F32:
-        """Return the values that the rows provide, and NaN for those that the Statistics enricher fills in."""
+        """Return the statistic's logged values from the rows, with NaN where it must still be computed."""
         column = rows.optional(self.name, self.name)
         if column is None:
             return np.full(rows.size, np.nan, np.float32)

@@ -1,7 +1,7 @@
 """Statistics features: counts, rates and ages of IDs in windows of event time.
 
-An example sees the counters from just before its slate. Serving reads the same rows (ps.state.counters)
-with the same kernels, and counts nothing.
+A training example gets the counter values from just before its slate was shown. Serving reads the same
+counters (ps.state.counters) with the same kernels, but does not update them.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ ALL_SLOT, PAIR_SLOT, AFTER_SLOT = 65_533, 65_534, 65_535
 _IDENTITY = np.uint64((1 << 48) - 1)
 EVERY_ID = np.uint64(ALL_SLOT << 48 | 1)
 _TICK_US = 1_000_000 * TICK_S
-# A row is useful for two panes of the longest window after its last event. A third allows for late records.
+# A row matters for two time buckets of the longest window after its last event. A third allows for late
+# records.
 _WINDOWS_KEPT = 3
 _NO_PARTS = np.empty(0, np.uint32)
 _NO_MEASURES = np.empty((0, 4), np.int64)
@@ -101,7 +102,7 @@ class StatisticsSection:
 
 
 class _Seen(NamedTuple):
-    """Examples as the kernels take them. happened: uint8[1 + labels, n]. items: the low 48 bits of each item."""
+    """A batch as arrays for the counter kernels. `happened` flags views and labels (uint8[1 + labels, n])."""
 
     slates: I64
     ticks: I64
@@ -113,9 +114,9 @@ class _Seen(NamedTuple):
 
 @dataclass(frozen=True)
 class Statistics(Enricher):
-    """The IDs that a job counts, and the model inputs that it derives from the counts.
+    """The enricher that keeps windowed per-ID counters and derives the statistics features from them.
 
-    labels: the names of the counted labels. numbers: the columns whose means are taken.
+    labels: The names of the counted labels. numbers: The numeric columns that are averaged.
     """
 
     counted: tuple[CounterKey, ...]
@@ -143,7 +144,7 @@ class Statistics(Enricher):
         return [*dict.fromkeys(name for one in self.counted for name in one.of)]
 
     def table_spec(self, slots: Mapping[str, int]) -> TableSpec:
-        """Return the table of counters. `slots` has the slot of each feature."""
+        """Return the specification of the state table for the counters. `slots` maps features to slots."""
         own = {slots[one.of[0]] for one in self.counted if len(one.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
         each = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
@@ -151,7 +152,7 @@ class Statistics(Enricher):
 
     @cached_property
     def depend_on_slate(self) -> bool:
-        """Whether a candidate's inputs depend on the other candidates of its slate."""
+        """Whether any statistic, such as a rank, compares an item with the other items in its slate."""
         return any(one.context for one in self.inputs)
 
     def numbers_of(self, rows: InputRows) -> F64:
@@ -200,7 +201,7 @@ class Statistics(Enricher):
     def _measure(
         self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
     ) -> F32:
-        """Return the inputs in the last columns of an array. In training, also count into `words` and `updates`."""
+        """Compute the statistics into the last columns of an array. In training, also update the counters."""
         n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
         measured, ordered = np.empty((len(measures), n), np.float32), np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
@@ -224,7 +225,7 @@ class Statistics(Enricher):
         return dict(zip(self.names, self.within(batch.dense).T.copy(), strict=True))
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
-        """Return the batch as it is, because Statistic.extract() has read the logged values."""
+        """Return the batch unchanged. Logged statistics were already read during feature extraction."""
         del rows
         return batch
 
@@ -257,7 +258,7 @@ class Statistics(Enricher):
     def _with_pairs(
         self, examples: Examples, after: CounterKey, seen: _Seen, keys: Keys, rows: F32
     ) -> tuple[Keys, U64]:
-        """Add the pair of each item and its user's last acted-on item. Also return the added keys."""
+        """Add keys for (user's last acted-on item, shown item) pairs. Return all keys and the new keys."""
         (user, item), n = after.of, examples.batch.size
         last, (shown, pairs) = np.empty(n, np.int64), np.empty((2, n), np.uint64)
         shown[:] = examples.columns[item].fids
@@ -278,7 +279,6 @@ class Statistics(Enricher):
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """The names of the statistics inputs."""
         return tuple(one.name for one in self.inputs)
 
     @cached_property

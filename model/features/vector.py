@@ -147,7 +147,7 @@ def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
 
 
 def _of_spark(vector: Mapping[str, Any] | None, size: int) -> Any:
-    """Return the numbers of a dense or sparse vector of Spark ML, or a NaN if a sparse one does not fit."""
+    """Return a Spark ML vector as a dense list, or [NaN] if a sparse vector has an invalid size or indices."""
     if vector is None or vector["indices"] is None:
         return vector and vector["values"]
     indices, values = vector["indices"], vector["values"] or []
@@ -215,7 +215,7 @@ class EncodedText(_VectorFeature):
         return replace(self, folder=str(folder))
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings with the checksum in place of the encoder's. Legacy features omit it."""
+        """Return the settings for the fingerprint, with the encoder's configuration as a checksum."""
         kept = ["name", "column", "encoder", "size", "attribute_of"]
         kept += [] if self.is_legacy else ["checksum"]
         return {name: one for name, one in DenseFeature.identity(self).items() if name in kept}
@@ -228,7 +228,9 @@ class EncodedText(_VectorFeature):
     def pinned(self, stored: Mapping[str, str] | None) -> Self:
         """Return the feature with its encoder pinned to one version.
 
-        stored: The feature's meaning() in the store, or None to pin the version that is available now.
+        stored: The feature's settings in the checkpoint store, or None to pin the currently available
+            version.
+
         Raises FeatureError if the encoder differs from the stored one, or ModelError if it cannot load.
         """
         if stored is None:
@@ -262,7 +264,7 @@ class EncodedText(_VectorFeature):
         return replace(found, commit=commit or files.revision, checksum=files.checksum)
 
     def mismatch(self) -> FeatureError:
-        """Return the error for an encoder that differs from the stored one."""
+        """Return the error for an encoder that differs from the one the model was trained with."""
         at = "" if self.commit is None else f" (revision {self.commit})"
         return FeatureError(
             self.name,
@@ -310,7 +312,7 @@ class EncodedText(_VectorFeature):
         return distinct.to_pylist(), codes
 
     def load(self) -> TextEncoder:
-        """Return the encoder, which is loaded once. Raises ModelError, FeatureError."""
+        """Return the cached text encoder. Raises if it cannot load or has the wrong output size."""
         found = text_encoder(self.encoder_spec())
         if found.size != self.size:
             raise FeatureError(
@@ -321,7 +323,10 @@ class EncodedText(_VectorFeature):
 
 @dataclass(frozen=True)
 class StoredVectors(Enricher):
-    """Fills in the vectors that have `attribute_of`. `begins` has the first dense input of each."""
+    """Fills in missing `attribute_of` vectors from the last vector stored for each ID.
+
+    begins: The index of each vector's first dense input.
+    """
 
     features: tuple[DenseFeature, ...]
     begins: tuple[int, ...]
@@ -387,6 +392,6 @@ class StoredVectors(Enricher):
         return replace(batch, dense=dense)
 
     def _within(self, dense: F32) -> list[F32]:
-        """Return a view of each feature's columns."""
+        """Return a view of each vector feature's columns in the dense input matrix."""
         each = zip(self.features, self.begins, strict=True)
         return [dense[:, begin : begin + one.size] for one, begin in each]

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class AttentionPooling:
-    """Attention pooling of one history field (a model.models.derived.Derivation). It starts as the mean."""
+    """A layer that pools a history's embeddings with attention. Before training, it computes their mean."""
 
     def __init__(self, field: FidField, width: int, lead: int) -> None:
-        """Set up for rows of `width` floats, of which `lead` precede the embedding."""
+        """Create the layer for table rows of `width` floats, in which the embedding starts at index `lead`."""
         self.name = field.name
         self._field = field
         self._target = field.target or ""

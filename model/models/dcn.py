@@ -40,10 +40,10 @@ _OUT_CROSS = "cross.out.weight"
 
 
 class Dcn:
-    """The DCN-v2 model over x0 = [embeddings | dense inputs]. A row is just an embedding.
+    """The DCN-v2 model, with input x0 = [embeddings | dense inputs]. IDs have no linear weights.
 
     parallel: logit = w_c . cross(x0) + w_d . mlp(x0). stacked: logit = w_d . mlp(cross(x0)).
-    As in the other models, a bias and a linear term of the dense inputs are added.
+    A bias and a linear term of the dense inputs are added to the logit.
     """
 
     def __init__(

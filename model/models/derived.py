@@ -1,7 +1,7 @@
 """Derived fields, whose embedding is computed per example by attention or by projecting a vector.
 
-The wrapped model sees each one as an ordinary single-ID field in a separate table, and returns gradients for
-its rows. It therefore needs no knowledge of attention or projections (ADR 0060).
+The wrapped model sees a derived field as an ordinary single-ID field in a separate table. Models therefore
+need no code for attention or projections (ADR 0060).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Derivation(Protocol):
         """Write the embeddings into `rows` (float32[n, width], zeroed)."""
 
     def backward(self, inputs: Inputs, drows: F32, tables: Mapping[str, F32]) -> dict[str, F32]:
-        """Return the variables' summed gradients, and add the gradients of the rows it read to `tables`."""
+        """Return the layer's summed weight gradients, and add the embedding gradients to `tables`."""
 
     def graph(self, given: GraphInputs) -> Value:
         """Add the layer to an ONNX graph and return its embeddings, [n, dim]."""
@@ -55,7 +55,7 @@ class Projection:
         self._columns, self._dim, self._lead = columns, width - lead, lead
 
     def dense_shapes(self) -> dict[str, DenseShape]:
-        """Return the matrix shape. Initially, a unit vector projects to the scale of a new embedding."""
+        """Return the projection matrix's shape. Its initial scale matches that of new embeddings."""
         size = self._columns.stop - self._columns.start
         return {self._variable: DenseShape((size, self._dim), 0.01)}
 
@@ -77,12 +77,12 @@ def projection_of(feature: str) -> str:
 
 
 def _projected(feature: str) -> str:
-    """Return the projected field's name, in the format of ps.dense.Parts."""
+    """Return the name of the field that holds a vector feature's projected embedding."""
     return f"projected\t{feature}"
 
 
 class DerivedModel:
-    """A model wrapper that computes derived fields. `build` creates the wrapped model for a layout."""
+    """A model wrapper that adds attention-pooled histories and projected vectors as embedding fields."""
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
         fields = [FidField(f.name, 0, _TABLE) if f.is_attended else f for f in layout.fields]
@@ -123,7 +123,7 @@ class DerivedModel:
         return given._replace(rows={**given.rows, **rows}).through(self.inner)
 
     def _derived(self, inputs: Inputs) -> Inputs:
-        """Return the inputs with a row added for each derived field of each example."""
+        """Return the inputs with an extra table that holds the attention-pooled and projected embeddings."""
         names, n = [one.name for one in self._derivations], inputs.batch.size
         rows = np.zeros((len(names), n, self.row_width), np.float32)
         for one, own in zip(self._derivations, rows, strict=True):
@@ -149,9 +149,9 @@ class DerivedModel:
 
 
 class DerivedLayers(DerivedModel):
-    """The derived-field wrapper for a factorization machine, with or without dense layers.
+    """Adds attention-pooled and projected embeddings to a factorization machine that trains per example.
 
-    Per-example training handles only IDs, so pairs with a derived field count as layers and train per batch.
+    The per-example kernel only handles IDs, so interactions with these embeddings are trained per batch.
     """
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:

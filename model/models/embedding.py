@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 
 class Embedding:
-    """An embedding layer over rows of [linear weight, if `lead` | embedding of size dim].
+    """An embedding layer. Each table row holds a linear weight (if `lead` is True) and `dim` embedding
+    values.
 
     Field f starts at column f * dim of the output. A multi-valued field is summed or averaged, and is zero if
     it has no values.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Product(Protocol):
-    """The product of a layer's inputs and its weights."""
+    """An interface for a layer's matrix multiplication and its gradient."""
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
         """Compute out = x @ weight, with shapes [n, width] = [n, D] @ [D, width]."""
@@ -34,8 +34,6 @@ class Product(Protocol):
 
 
 class MatrixProduct:
-    """A plain matrix multiplication."""
-
     def forward(self, x: F32, weight: F32, out: F32) -> None:
         np.matmul(x, weight, out=out)
 
@@ -70,7 +68,6 @@ class Mlp:
 
     @property
     def out_width(self) -> int:
-        """The number of columns of the output."""
         return self._widths[-1]
 
     def dense_shapes(self) -> dict[str, DenseShape]:
@@ -97,7 +94,7 @@ class Mlp:
         return x
 
     def packed(self, out: str) -> PackedMlp:
-        """Return an inference version of this MLP, whose output is multiplied by the variable `out`."""
+        """Return an inference-only version of this MLP. `out` names the output layer's weight variable."""
         layers = [(self._weight(i), self._bias(i)) for i in range(len(self._widths) - 1)]
         return PackedMlp(layers, self._widths, out)
 

@@ -65,7 +65,7 @@ class MultiHeadDeepFm:
         return len(self._heads)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the shapes of the MLPs and of each head's linear, pairs, out and (with experts) gate."""
+        """Return the dense variable shapes of the shared MLPs and of each label's head."""
         shapes: dict[str, DenseShape] = {}
         for mlp in self._mlps:
             shapes |= mlp.dense_shapes()

@@ -46,13 +46,13 @@ def kind_key() -> Any:
 class ModelOptions:
     """The base class of model kinds. Each subclass is also the `model` section of a job file.
 
-    Its fields are the options, followed by the Literal `kind`. Its docstring appears in the job-file
-    reference. It is defined next to its model and listed in trilith.model.models.registry.
+    A subclass's fields are its options, followed by the Literal `kind`. Its docstring appears in the job-file
+    reference. List new subclasses in trilith.model.models.registry. These flags describe the model:
 
-    by_example: A kernel can train it per example (worker.example_learners).
-    has_layers: Part of it always trains per batch. has_heads: It supports several labels.
-    needs_ids: It needs a categorical feature. is_linear: A row is one weight that starts at zero.
-    predicts: False for test models. pools: It supports attention and projects vector features.
+    by_example, has_layers: It can train per example; it has dense layers that always train per batch.
+    has_heads, pools: It supports several labels; it supports attention pooling and vector projections.
+    needs_ids, is_linear: It needs a categorical feature; each ID has only one weight, initially zero.
+    predicts: False for test models.
     """
 
     __slots__ = ()
@@ -84,7 +84,10 @@ class ModelOptions:
         Raises ModelOptionsError if this kind does not support the labels or features.
         """
         if heads and not self.has_heads:
-            raise ModelOptionsError(self.kind, ["use deepfm for several labels"])
+            raise ModelOptionsError(
+                self.kind,
+                ["this model kind supports only one label; use deepfm for several labels"],
+            )
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
         if self.pools and layout.has_derived:
@@ -104,12 +107,12 @@ class ModelOptions:
         return ()
 
     def in_job(self, folder: Path, seed: int) -> Self:
-        """Return the options with the job's seed and the directory in which external code is found."""
+        """Return a copy of the options with the job's seed and the directory of user-defined model code."""
         del folder, seed
         return self
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings that determine what the weights mean, for fingerprints."""
+        """Return the settings that the trained weights depend on, for the model's fingerprint."""
         return dict(as_written(self))
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:

@@ -18,12 +18,11 @@ if TYPE_CHECKING:
 
 
 def rounded_up(size: int, to: int) -> int:
-    """Round `size` up to a multiple of `to`."""
     return -(-size // to) * to
 
 
 class PackedMlp:
-    """Computes logits += out . mlp([shared | x]), packing weights once per model version. Not thread-safe."""
+    """An inference-only MLP that repacks its weights for speed once per model version. Not thread-safe."""
 
     def __init__(self, layers: Sequence[tuple[str, str]], widths: Sequence[int], out: str) -> None:
         """Take each layer's (weight, bias) names, the input and layer widths, and the output weight's name."""
@@ -40,11 +39,11 @@ class PackedMlp:
         return self._scratch.matrix("x", rounded_up(size, ROWS), width)
 
     def lines(self, order: I64) -> I64:
-        """Return the input mapping for add(), given the input order: shared inputs first, then those of x."""
+        """Return the first layer's weight row for each input, given the order in which the inputs are passed."""
         return np.concatenate([order, np.arange(self._widest)])
 
     def add(self, shared: F32, x: F32, lines: I64, dense: Mapping[str, F32], logits: F32) -> None:
-        """Add the MLP's output to `logits` (float32[n]). `x` comes from inputs(), and `lines` from lines()."""
+        """Run the MLP on the shared and per-candidate inputs, and add its output to `logits` (float32[n])."""
         variables = [dense[name] for name in self._names]
         if len(self._variables) != len(variables) or any(
             new is not old for new, old in zip(variables, self._variables, strict=True)

@@ -47,7 +47,7 @@ _FIRST_PROCESS = os.getpid()
 
 
 class ModuleModel:
-    """A model that runs a PyTorch module over rows of [weight | embedding], in eval() mode without labels."""
+    """A model that runs a user's PyTorch module on the embeddings. Batches without labels use eval() mode."""
 
     def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
         """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
@@ -76,7 +76,7 @@ class ModuleModel:
         return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return module.NAME for each parameter, and buffer.NAME (a changed flag and values) per buffer."""
+        """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
         shapes = {
             name: DenseShape(one.shape or (1,), initial=one)
             for name, one in self._initial.items()
@@ -175,7 +175,7 @@ class ModuleModel:
         return np.array(_array(logits), order="C")
 
     def _arrays(self, inputs: Inputs) -> list[Any]:
-        """Return the module's inputs as ModuleSpec's flat list. The module may modify them."""
+        """Return the module's inputs as a flat list of arrays (see ModuleSpec), which the module may modify."""
         n, spec = inputs.batch.size, self._spec
         ids, linear = self._scratch.matrix("ids", n, self._embedding.width), np.zeros(n, np.float32)
         self._embedding.forward(inputs, linear, ids)

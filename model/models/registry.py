@@ -39,7 +39,7 @@ def build_model(
     options: Mapping[str, object] | None = None,
     heads: Sequence[str] = (),
 ) -> Model:
-    """Build a built-in model for a layout. Options default if None; for `heads`, see ModelOptions.build().
+    """Build a built-in model by kind. `heads` names the labels of a multi-task model.
 
     Raises UnknownModelError for an unknown kind, and ModelOptionsError for invalid options.
     """

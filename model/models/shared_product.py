@@ -1,4 +1,4 @@
-"""The first layer's product over embeddings, computed once per unique row for low-cardinality fields."""
+"""A faster first MLP layer, which multiplies each distinct embedding of low-cardinality fields only once."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _LEAST_EXAMPLES = 256
 
 
 class _SharedField(NamedTuple):
-    """A field whose unique rows are each multiplied once.
+    """A field with few distinct IDs in the batch, whose embeddings are each multiplied only once.
 
-    rows: Its range of table rows. vectors: float32[u, dim], their embeddings. lines: Its range of the weight
-        matrix. shares: Its range of the matrix of partial products.
+    rows, lines, shares: Its row ranges in the table, the weight matrix and the partial products.
+    vectors: Its distinct embeddings, float32[u, dim].
     """
 
     table: str
@@ -45,7 +45,7 @@ class SharedProduct:
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, lead: int, scratch: Scratch) -> None:
-        """Set up for rows in which `lead` floats precede the embedding."""
+        """Create the layer for table rows in which the embedding starts at index `lead`."""
         self._dim, self._lead, self._scratch = dim, lead, scratch
         self._dense_width = layout.dense_width
         self._width = len(layout.fields) * dim + layout.dense_width
@@ -66,7 +66,7 @@ class SharedProduct:
         return self._width - len(self._shared) * self._dim
 
     def arrange(self, inputs: Inputs) -> I64:
-        """Choose the shared fields for a new batch. Return each field's offset in x, or -1 if it is shared."""
+        """Select the batch's low-cardinality fields. Return each field's offset in x (-1 if selected)."""
         self._shared, places = [], []
         n, dim, begin = inputs.batch.size, self._dim, 0
         for table, fields in self._single.items() if n >= _LEAST_EXAMPLES else ():
@@ -96,7 +96,7 @@ class SharedProduct:
         return columns
 
     def forward(self, x: F32, weight: F32, out: F32) -> None:
-        """Compute out = [all embeddings | dense inputs] @ weight, including the shared fields that x omits."""
+        """Compute out = [all embeddings | dense inputs] @ weight, including the fields left out of x."""
         if not self._shared:
             np.matmul(x, weight, out=out)
             return
@@ -126,7 +126,7 @@ class SharedProduct:
         return dweight
 
     def add_to(self, grads: Mapping[str, F32], scale: float) -> None:
-        """Add the shared fields' embedding gradients, times `scale`, to `grads`. Call backward() first."""
+        """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
         if self._shared:
             for field, taught in zip(self._shared, self._taught, strict=True):
                 grads[field.table][field.rows, self._lead :] += np.float32(scale) * taught

@@ -17,9 +17,9 @@ _MAX_MOMENTUM = 0.1
 
 
 def streaming_batch_norm(examples: int) -> Any:
-    """Return a context in which this thread's batch norms train with their running statistics.
+    """Return a context manager in which batch norm layers use their running statistics during training.
 
-    examples: the size of the batch. The context's `updated` lists the buffers that it has changed.
+    examples: The batch size. The context manager's `updated` attribute lists the buffers that it changed.
     """
     return _mode()(min(examples / _FULL_BATCH, 1.0))
 

@@ -28,7 +28,7 @@ _TOLERANCE = 1e-4
 
 @cache
 def checked_spec(spec: ModuleSpec) -> ModuleSpec:
-    """Return the spec with the adaptations that its module needs. Raises ModelOptionsError if the module cannot work."""
+    """Test a PyTorch module, and return its spec with any needed workarounds. Raises ModelOptionsError."""
     torch = import_torch()
     with seeded(0), torch.enable_grad():
         module = spec.make()
@@ -52,7 +52,7 @@ class _Trial:
         self._initial = {name: one.clone() for name, one in saved_buffers(module).items()}
 
     def check_zeros(self) -> None:
-        """Check the zeros that pad a history, and those that stand for an unknown ID or a missing vector."""
+        """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
         padded = self.spec.synthetic(_EXAMPLES, empty=())
         if not self._is_finite(padded):
             filled = [np.where(one == 0, np.ones_like(one), one) for one in padded]
@@ -68,7 +68,7 @@ class _Trial:
             )
 
     def check_histories(self) -> None:
-        """Find the histories that must not be empty, and check that one entry of zeros works instead."""
+        """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""
         names = tuple(self.spec.shapes.histories)
         # Synthetic numbers can lie outside a module's domain. That says nothing about its histories.
         is_finite = self._is_finite(self.spec.synthetic(_EXAMPLES, empty=()))
@@ -83,7 +83,7 @@ class _Trial:
                 )
 
     def check_independence(self) -> None:
-        """Check that an example has the same logit in every batch."""
+        """Check that an example's logit is deterministic and independent of the other examples in its batch."""
         arrays = self.spec.synthetic(_EXAMPLES)
         together = self._predicted(arrays)
         if not _agree(together, self._predicted(arrays)):
@@ -100,7 +100,7 @@ class _Trial:
                 )
 
     def check_buffers(self) -> None:
-        """Find buffers in which the module's own code keeps statistics of its batches."""
+        """Warn if the module updates its own buffers from each batch, outside of standard batch norm layers."""
         states = []
         for n in (2, _EXAMPLES):
             self._reset(training=True)
@@ -125,7 +125,7 @@ class _Trial:
             )
 
     def _problem(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
-        """Describe how the module fails if these histories are empty in some or all examples. None: it works."""
+        """Describe how the module fails when the given histories are empty, or return None if it works."""
         some = self.spec.synthetic(_EXAMPLES, empty=empty)
         for arrays in (some, [one[[0, 0]] for one in some]):
             try:

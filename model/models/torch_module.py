@@ -78,11 +78,13 @@ def seeded(seed: int) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class ModuleSpec:
-    """Everything needed to create the same module in any process. path: MODULE:CLASS. arguments: JSON.
+    """The settings needed to create the same PyTorch module in any process.
 
-    Tensors are passed as a flat list: ids, linear, all dense inputs, then each history's embeddings and
-    lengths. model.models.torch_checks sets the last two fields. never_empty: Histories that get one entry of
-    zeros instead of none. has_own_statistics: The module's own code updates buffers from each batch.
+    Tensors are passed as a flat list: ids, linear, dense inputs, then each history's embeddings and lengths.
+
+    path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
+    never_empty: The histories that get one all-zero entry when they are empty.
+    has_own_statistics: Whether the module's own code updates buffers from each batch.
     """
 
     path: str
@@ -116,7 +118,7 @@ class ModuleSpec:
         )
 
     def make(self) -> Any:
-        """Return the module with its initial values. Raises ModelOptionsError, MissingExtraError."""
+        """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""
         torch = import_torch()
         # The fused Transformer of eval() mode returns NaN for an empty history, and other values at padded positions.
         torch.backends.mha.set_fastpath_enabled(False)
@@ -152,7 +154,7 @@ class ModuleSpec:
 
     @staticmethod
     def leaves(tensors: Sequence[Any]) -> list[Any]:
-        """Make the tensors that come from embeddings require a gradient, and return them: ids, linear, each history."""
+        """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
         return [one.requires_grad_() for one in (*tensors[:2], *tensors[3::2])]
 
     def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
@@ -171,10 +173,9 @@ class ModuleSpec:
         return found.reshape(n, self.labels)[:size].float()
 
     def synthetic(self, n: int, empty: Collection[str] | None = None) -> list[Any]:
-        """Return the flat list for n synthetic examples, as arrays.
+        """Return random module inputs for n examples, as a flat list of arrays.
 
-        Lengths are unsorted. Only batches of more than three examples have a full history. empty: the histories that are empty in
-        the first example; None: all.
+        empty: The histories that are empty in the first example, by default all.
         """
         rng = np.random.default_rng(n)
         shapes = ((n, len(self.ids), self.dim), (n,), (n, self.layout.dense_width))
@@ -206,7 +207,6 @@ class ModuleSpec:
             raise self.error(f"{what}{where}: {type(error).__name__}: {error}") from error
 
     def error(self, problem: str) -> ModelOptionsError:
-        """Return an error that names the module."""
         return ModelOptionsError("torch", [f"{self.path} {problem}"])
 
 

@@ -37,7 +37,7 @@ _runtimes: dict[ModuleSpec, Runtime | None] = {}
 
 
 def by_name(values: Sequence[Any]) -> dict[str, Any]:
-    """Name the graph's inputs, given ModuleSpec's flat list followed by all parameters and buffers."""
+    """Map ONNX input names to `values`, which lists the module's inputs, parameters and buffers."""
     return {f"given_{at}": value for at, value in enumerate(values)}
 
 
@@ -49,7 +49,7 @@ class Runtime:
         self._read = {one.name: int(one.name.split("_")[1]) for one in self._session.get_inputs()}
 
     def __call__(self, values: Sequence[Any]) -> Any:
-        """Return the logits [n, labels] for the values described in by_name()."""
+        """Run the ONNX model on the module's inputs, parameters and buffers, and return logits [n, labels]."""
         return self._session.run(None, {name: values[at] for name, at in self._read.items()})[0]
 
 
@@ -116,11 +116,11 @@ def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
 
 
 def _patch_for_export(torch: Any) -> None:
-    """Replace the operations that would mean something else in ONNX. Only for the exporter's process."""
+    """Patch the PyTorch operations that behave differently in ONNX. Call this only in the export subprocess."""
     squeeze, attend = torch.squeeze, torch.nn.functional.scaled_dot_product_attention
 
     def squeeze_fixed(x: Any, dim: Any = None) -> Any:
-        """Keep the batch dimension, whose size is symbolic, also for a single example."""
+        """Squeeze a tensor without ever removing the batch dimension, even for a batch of one example."""
         fixed = [at for at, size in enumerate(x.shape) if isinstance(size, int) and size == 1]
         if dim is None:
             return squeeze(x, fixed) if fixed else x
@@ -129,7 +129,7 @@ def _patch_for_export(torch: Any) -> None:
     def attend_or_zero(
         query: Any, key: Any, value: Any, attn_mask: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
-        """Return zeros if all keys are masked, as PyTorch does."""
+        """Compute scaled dot-product attention, with zeros where all keys are masked, as in eager PyTorch."""
         found = attend(query, key, value, attn_mask, *args, **kwargs)
         if attn_mask is None:
             return found

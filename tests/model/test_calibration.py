@@ -31,5 +31,5 @@ def test_with_weights_predictions_stay_as_they_are() -> None:
 
 @pytest.mark.parametrize("rate", [0.0, -1.0, 1.5, float("nan")])
 def test_rates_outside_zero_to_one_are_rejected(rate: float) -> None:
-    with pytest.raises(ModelError, match="not in"):
+    with pytest.raises(ModelError, match="must be greater than 0 and at most 1"):
         NegativeSampling(rate)

@@ -56,11 +56,11 @@ class Alarm:
 
 
 class Guard:
-    """A deterministic anomaly detector that is given a stream's windows in order.
+    """A deterministic anomaly detector that checks a stream's time windows in order against a baseline.
 
-    alarms: The reasons to hold publishing. They end with the first good window that began after the last
-        alarm, and the baseline is not updated until then.
-    has_bad_data: Whether the alarms involved more than missing examples, or may have before a restart.
+    alarms: The current anomalies, which pause model publishing and baseline updates. They are cleared by the
+        first normal window that began after the last alarm.
+    has_bad_data: False if the alarms are known to involve only a drop in traffic.
     """
 
     def __init__(self, columns: ObservedColumns, settings: GuardSection | None = None) -> None:
@@ -84,12 +84,12 @@ class Guard:
         return all(alarm.figure in OF_MODEL for alarm in self.alarms)
 
     def is_ready(self, number: int) -> bool:
-        """Return whether the baseline is established by this window."""
+        """Return whether the baseline has finished its warm-up by time window `number`."""
         warm_s = (number - self._first) * self.settings.window_s
         return self._windows >= _LEAST_WINDOWS and warm_s >= self.settings.warm_up_s
 
     def look(self, number: int, seen: Observation, passed: float = 0.0) -> tuple[Alarm, ...]:
-        """Check an open window if it has enough data, and return the current alarms.
+        """Check the current, unfinished time window for anomalies, and return the active alarms.
 
         `passed` is the fraction of the window's time that is complete.
         """
@@ -107,7 +107,7 @@ class Guard:
         return self.alarms
 
     def close(self, number: int, seen: Observation) -> tuple[Alarm, ...]:
-        """Check a closed window, add it to the baseline if it is normal, and return the current alarms."""
+        """Check a finished time window, add it to the baseline if it is normal, and return the active alarms."""
         if self._first < 0:
             self._first = number
         begin_us, history = number * self._window_us, self._history
@@ -212,7 +212,7 @@ class Guard:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(). Raises GuardError if it is invalid or for other columns or windows."""
+        """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
         try:
             if state["window_us"] != self._window_us:
                 raise GuardError("the saved baseline uses a different window length")

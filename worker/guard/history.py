@@ -37,12 +37,12 @@ _ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
 
 
 class GuardBaseline:
-    """The baseline learned from good windows. Plain arrays have one float64 per metric.
+    """The anomaly guard's baseline, learned from normal time windows. Arrays have one value per metric.
 
-    metrics, examples: Seasonal baselines of the metrics and the example count. largest: Largest deviations.
-    ages_s: The event time for which each metric is known. spread: The robust deviation of recent windows.
-    units: The unit of a change. For means, it is the typical deviation within a window.
-    scatter: The variance between neighboring windows over the sampling variance. noise: The latest window's.
+    metrics, examples: Seasonal baselines of the metrics and of the example count.
+    ages_s, spread: How long each metric has been tracked, and its robust deviation in recent windows.
+    units: The scale of a change. For means, it is the typical deviation within a window.
+    scatter, noise: The window-to-window variance over the sampling variance, and the latest standard error.
     """
 
     def __init__(self, metrics: MetricSet) -> None:
@@ -62,7 +62,7 @@ class GuardBaseline:
         self.seen: F64 = np.zeros(2 + HOURS)
 
     def shares_at(self, at_us: int) -> F64:
-        """Return the baseline distributions for a time, float64[k, columns, BUCKETS, 2], long-term first."""
+        """Return the baseline value distributions of all columns for a time, the long-term one first."""
         rows = [0, 1, *(2 + hour for hour in hours_near(at_us))]
         return self.shares[[row for row in rows if self.seen[row]]]
 
@@ -83,9 +83,9 @@ class GuardBaseline:
     def learn(
         self, begin_us: int, passed_s: float, seen: Observation, now: WindowMetrics, away: F64
     ) -> None:
-        """Add a good window, `passed_s` of event time after the previous one.
+        """Add a normal time window to the baseline, `passed_s` of event time after the previous one.
 
-        `now` holds its metrics, and `away` their distances from the baseline beyond noise.
+        `now` holds the window's metrics, and `away` their distances from the baseline beyond noise.
         """
         by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
         squares = (now.values - self.metrics.recent[0]) ** 2 / by_chance
@@ -117,7 +117,7 @@ class GuardBaseline:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(). Raises GuardError if it is invalid or for other columns."""
+        """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
         if state.get("names") != list(self._set.names):
             raise GuardError("the saved baseline is for different columns")
         try:

@@ -14,18 +14,18 @@ _FORGOTTEN_S = 14 * 86_400.0
 
 
 class LargestDeviations:
-    """A decaying maximum per metric. A window counts only after another good one, as bad data may start in it."""
+    """The largest deviation of each metric seen in normal time windows, with slow decay."""
 
     def __init__(self, width: int) -> None:
         self.values: F64 = np.zeros(width)
         self._latest: F64 = np.zeros(width)
 
     def learn(self, away: F64, passed_s: float) -> None:
-        """Add a good window's deviations, `passed_s` of event time after the previous one."""
+        """Record a normal window's deviations. They only count once the next window is normal too."""
         kept = max(0.0, 1 - passed_s / _FORGOTTEN_S)
         self.values = np.fmax(self.values * kept, self._latest)
         self._latest = away
 
     def leave_latest_out(self) -> None:
-        """Discard the latest window, because bad data followed it."""
+        """Discard the latest window's deviations, because the anomaly that followed may have begun in it."""
         self._latest = np.zeros_like(self._latest)

@@ -21,7 +21,7 @@ MISSING = BUCKETS - 1
 
 @dataclass(frozen=True, slots=True)
 class ObservedColumns:
-    """The names of the observed ID and numeric columns. `of_numbers` is whether the labels are numeric.
+    """The ID and numeric columns that the anomaly guard monitors. `of_numbers` marks numeric labels.
 
     `inputs` has each numeric column's first index among the dense inputs, or is None if there are no vectors.
     """
@@ -113,7 +113,6 @@ class Observation:
         )
 
     def plus(self, other: Observation) -> Observation:
-        """Return the sum of two observations in new arrays."""
         return Observation(
             self.sums + other.sums,
             self.values + other.values,
@@ -124,9 +123,9 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """A worker's complete observations of its latest windows, by window number.
+    """A worker's data summaries for the anomaly guard, by time window number.
 
-    clock_us: The largest trained event time.
+    clock_us: The latest event time trained on.
     first: The first known window. A later window that is absent had no examples.
     """
 

@@ -56,7 +56,7 @@ class _Sample(NamedTuple):
 
 
 class StreamObserver:
-    """A sampler of everything that one worker trains on. Deterministic for a given clock. Not thread-safe."""
+    """Summarizes a sample of one worker's training data for the anomaly guard. Not thread-safe."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class StreamObserver:
         settings: GuardSection,
         now_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`now_s` is a monotonic clock, which is used to limit the sampling cost."""
+        """Create the observer. `now_s` is a monotonic clock, which is used to limit the sampling cost."""
         self._columns = columns
         self._window_us = round(settings.window_s * 1e6)
         # IDs can be classified as new only after they have been tracked for this long.
@@ -80,7 +80,7 @@ class StreamObserver:
         self._known_ids = _KnownIds()
 
     def begin(self) -> None:
-        """Reset, because the stream continues at another position, possibly at an earlier time."""
+        """Discard all observations, because the stream restarts at another offset or an earlier time."""
         self._give_up(0)
         self._clock_us = 0
 
@@ -150,7 +150,7 @@ class StreamObserver:
         return True
 
     def _may_open(self, windows: int) -> bool:
-        """Return whether the rate limit allows this many new windows. It skips history that is read very fast."""
+        """Return whether the rate limit allows this many new time windows. Fast backfills exceed it."""
         now_s = self._now_s()
         earned = self._openings + (now_s - self._opened_s) * _WINDOWS_PER_S
         self._openings, self._opened_s = min(earned, float(_MOST_WINDOWS)), now_s
@@ -160,7 +160,7 @@ class StreamObserver:
         return True
 
     def _give_up(self, first: int) -> None:
-        """Discard everything, and report nothing before window `first`."""
+        """Discard all observations, and ignore the time windows before number `first`."""
         self._windows, self._changed, self._waiting = {}, set(), []
         self._n_waiting, self._first = 0, first
 
@@ -206,7 +206,7 @@ class StreamObserver:
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
     def _scores(self, labels: F64, predictions: F64) -> tuple[float, ...]:
-        """Return the fields of Sums from `sample` to `losses_squared`."""
+        """Return the example count and the sums of labels, predictions and losses, in the order of Sums."""
         if self._columns.of_numbers:
             losses = (predictions - labels) ** 2
         else:
@@ -240,7 +240,7 @@ class StreamObserver:
 
 
 class _KnownIds:
-    """An approximate set of recently seen IDs, as two generations of a million hash marks."""
+    """An approximate set of recently seen IDs, kept in two rotating hash bitmaps of a million entries."""
 
     def __init__(self) -> None:
         self._new: Bool = np.zeros(1 << 20, np.bool_)

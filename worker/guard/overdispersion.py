@@ -1,4 +1,4 @@
-"""Estimate overdispersion: windows vary more than independent examples would, as visitors send several."""
+"""Estimate the overdispersion of example counts, which arises because each visitor sends several examples."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ _LEAST_EXAMPLES = 10.0
 
 
 class Overdispersion:
-    """A running estimate of examples per visitor (`size`, at least 1): the variance of counts over their
-    mean.
+    """A running estimate of the examples per visitor (`size`), as the variance-to-mean ratio of counts.
 
     The median difference between neighboring windows ignores seasons and jumps, but misses long or heavy
     visits. A mean over half an hour captures those, and is capped at _MOST times the median.
@@ -60,10 +59,9 @@ class Overdispersion:
 
 
 def moved_median(median: F64, squares: F64, windows: float) -> F64:
-    """Update the running median (at least 1) of squared differences whose expected value is 1. NaN is
-    ignored.
+    """Update a running median estimate of the variance ratio, given normalized squared differences.
 
-    `windows` counts the updates including this one. Early updates take larger steps.
+    `windows` counts the updates including this one. NaN is ignored, and the result is at least 1.
     """
     step = max(_STEP, 0.5 / float(np.sqrt(windows)))
     further = np.nan_to_num(np.sign(squares / _MEDIAN_SQUARE - median))

@@ -60,9 +60,9 @@ def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
 
 
 class RateGuard:
-    """A check of the example rate, which is given windows in order.
+    """A detector of time windows with abnormally few or many examples. Windows must arrive in order.
 
-    `clump` is the examples per visitor, and `largest` the extreme log ratios of good windows.
+    `clump` is the examples per visitor, and `largest` the extreme log ratios of normal windows.
     """
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class RateGuard:
         )
 
     def close(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
-        """Return whether a closed window's rate is anomalous, and its log ratios below and above the usual."""
+        """Return whether a finished window's example rate is anomalous, and its log deviations from normal."""
         self._silent(number + 1.0, examples)
         self._had, self._closed = 0.0, number + 1
         window = _Counted(examples, usual.fewest, usual.most)
@@ -101,7 +101,7 @@ class RateGuard:
         return is_out, np.array([rarely, often])
 
     def _silent(self, at: float, examples: float) -> float:
-        """Return how long no example has arrived, in windows."""
+        """Return the time since the last example arrived, measured in window lengths."""
         # Windows that were not observed do not count as silence.
         if examples > self._had or at > self._closed + 1:
             self._came, self._had, self._closed = at, examples, int(at)
@@ -113,7 +113,7 @@ class RateGuard:
         return bool(rarely > limits[0] or often > limits[1])
 
     def _often(self, window: _Counted) -> float:
-        """Return the log ratio above the usual rate, over enough windows to be significant, or 0."""
+        """Return the log of how far the example rate exceeds its usual maximum, or 0 if not significantly."""
         examples = most = 0.0
         for one in (window, *reversed(self._windows)):
             examples, most = examples + one.examples, most + one.most
@@ -124,7 +124,7 @@ class RateGuard:
         return 0.0
 
     def _rarely(self, window: _Counted) -> float:
-        """Return the log ratio below the usual rate, over enough windows to be significant, or 0."""
+        """Return the log of how far the example rate is below its usual minimum, or 0 if not significantly."""
         examples = fewest = 0.0
         for one in (window, *reversed(self._windows)):
             examples, fewest = examples + one.examples, fewest + one.fewest

@@ -16,10 +16,9 @@ HOURS, _DAYS, _RECENT = 24, 7, 12
 
 
 class SeasonalBaseline:
-    """The medians of `width` metrics over the latest windows and per UTC hour of the last week. NaN is
-    unknown.
+    """The usual values of `width` metrics: medians of recent windows, and per UTC hour of the last week.
 
-    Adjacent hours count too, which tolerates daylight saving time.
+    Adjacent hours count too, which tolerates daylight saving time. NaN means unknown.
     """
 
     def __init__(self, width: int) -> None:
@@ -32,7 +31,7 @@ class SeasonalBaseline:
         self._usual: F64 = np.full((4, width), np.nan)
 
     def usual(self, at_us: int) -> F64:
-        """Return read-only float64[4, width]: the baseline of recent windows, then of the three nearest hours."""
+        """Return the usual metric values of recent windows and the three nearest hours, float64[4, width]."""
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
             self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))
@@ -78,7 +77,7 @@ def hours_near(at_us: int) -> list[int]:
 
 
 def median(values: F64) -> F64:
-    """Return the median over the first axis, ignoring NaN. It is NaN if all values are."""
+    """Return the median over the first axis, ignoring NaN. An all-NaN column gives NaN."""
     ordered, rows = np.sort(values, axis=0), len(values)
     if not np.isnan(ordered[-1]).any():  # NaN sorts last
         middle: F64 = (ordered[(rows - 1) // 2] + ordered[rows // 2]) / 2
@@ -96,5 +95,5 @@ def pack(values: F64) -> bytes:
 
 
 def unpack(data: bytes, like: F64) -> F64:
-    """Invert pack(), using the shape of `like`. Raises ValueError."""
+    """Deserialize float32 bytes into a float64 array shaped like `like`. Raises ValueError on a mismatch."""
     return np.frombuffer(data, "<f4").astype(np.float64).reshape(like.shape)

@@ -39,7 +39,7 @@ class WindowMetrics:
 
 
 class MetricSet:
-    """The ordered list of metrics for some columns, named like "missing of price", and their thresholds.
+    """The metrics that the anomaly guard monitors, such as "missing of price", and their thresholds.
 
     least: float64[n], the smallest change that can raise an alarm.
     overdispersion: float64[n], divided by the square root of the visitor count and added to `least`.
@@ -99,13 +99,13 @@ class MetricSet:
         return WindowMetrics(np.concatenate(values), np.concatenate(noises))
 
     def counts(self, usual: F64) -> Bool:
-        """Return bool[n]: which metrics are informative, given their baseline values."""
+        """Return a mask of the metrics to check, excluding value metrics of nearly constant columns."""
         found = np.ones(len(self.names), np.bool_)
         found[self._varying] = share_of(usual[self._heaviest]) < _VARIED
         return found
 
     def comparable(self, values: F64) -> F64:
-        """Convert float64[..., n] to the scale on which changes are compared, which is log-odds for the label."""
+        """Return metric values on the scale used for comparison: the positive rate becomes log odds."""
         scaled = values.copy()
         share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))
@@ -157,7 +157,7 @@ def moments_of(seen: Observation) -> tuple[F64, F64]:
 
 
 def share_angle(part: F64, whole: F64) -> F64:
-    """Map fractions to angles in [0, pi], whose noise is always 1 / sqrt(whole) (Anscombe 1948)."""
+    """Apply the variance-stabilizing arcsine transform to the fractions part / whole (Anscombe 1948)."""
     share = (part + 0.375) / (whole + 0.75)
     found: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
     return found
@@ -185,16 +185,16 @@ def _distance(shares: F64, references: F64) -> F64:
 
 
 def _bias(present: F64, totals: F64) -> F64:
-    """Return the expected divergence of a sample from its own distribution."""
+    """Return the Jensen-Shannon divergence that sampling noise alone is expected to cause, per column."""
     filled = (present > 0).sum(axis=1)
     found: F64 = filled / (8 * np.log(2) * totals)
     return found
 
 
 def _association(seen: Observation, rate: float, references: F64) -> float:
-    """Return the correlation of labels with their usual per-value rates. It is negative for flipped labels.
+    """Return how well labels correlate with the usual positive rates of their feature values.
 
-    It uses no model, because a model trained on flipped labels predicts them well.
+    Flipped labels make this negative. The model's own metrics miss them, because it learns the flip.
     """
     if not len(references) or not 0 < rate < 1:
         return np.nan

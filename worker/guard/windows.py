@@ -20,7 +20,7 @@ _LONGEST_WAIT_S = 2.0
 
 @dataclass(slots=True)
 class _Source:
-    """One worker's observations under one assignment, and how long it has waited for records since."""
+    """One worker's guard observations under one assignment, and its idle time since the last record."""
 
     clock_us: int = 0
     first: int = 0
@@ -29,9 +29,9 @@ class _Source:
 
 
 class GuardWindows:
-    """The sum of all workers' observations. A window closes when all workers have passed it.
+    """Merges all workers' guard observations by time window. A window closes once all have passed it.
 
-    A lagging worker is waited for by at most one window. While workers wait for records, time still advances.
+    A lagging worker delays this by at most one window length. Time also advances while workers are idle.
     """
 
     def __init__(self, columns: ObservedColumns, window_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Area under the ROC curve: the probability that a click scores above a non-click, ties half."""
+"""Compute the ROC AUC: the probability that a positive scores above a negative, with ties counting half."""
 
 from __future__ import annotations
 

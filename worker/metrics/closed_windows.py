@@ -1,4 +1,4 @@
-"""The sums of closed windows, stored by column because the coordinator merges a thousand per worker."""
+"""Metric sums of finished time windows, stored by column so that the coordinator can merge them quickly."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _EXACT_WEIGHT = WEIGHT_ONE << 26
 
 @dataclass(frozen=True, slots=True)
 class ClosedWindows:
-    """An immutable columnar form of SettledSums or SettledNumbers, with bit-identical results.
+    """The metric sums of finished time windows, as immutable arrays with one entry per window.
 
     `numbers` is int64[n], ascending, and `columns` has n values per field. An unknown AUC is NaN. Integers
     that exceed an int64 are Python objects.
@@ -81,7 +81,7 @@ class ClosedWindows:
         return ClosedWindows(self.of_numbers, self.numbers[first:], columns)
 
     def plus(self, other: ClosedWindows) -> ClosedWindows:
-        """Return the windows of both. A window that both have gets the sums of both."""
+        """Return the union of both sets of windows, adding the sums of windows that occur in both."""
         if not len(self) or not len(other):
             return self if len(self) else other
         if other.numbers[0] > self.numbers[-1]:
@@ -95,7 +95,7 @@ class ClosedWindows:
         return ClosedWindows(False, numbers, _added(own, others))
 
     def _spread(self, numbers: I64) -> Columns:
-        """Return the columns for a superset of the windows. The additional ones have no examples."""
+        """Return the columns expanded to the window numbers `numbers`, with empty sums for added windows."""
         if len(numbers) == len(self):
             return self.columns
         places, spread = numbers.searchsorted(self.numbers), {}
@@ -122,7 +122,7 @@ class ClosedWindows:
 
     @classmethod
     def load(cls, state: Mapping[str, Any], *, of_numbers: bool) -> ClosedWindows:
-        """Invert to_dict(). Raises KeyError, TypeError, ValueError, OverflowError."""
+        """Restore the windows from to_dict() output. Raises an error such as ValueError if invalid."""
         numbers = np.frombuffer(state["closed"], "<i8")
         if not len(numbers):
             return cls.empty(of_numbers=of_numbers)
@@ -146,7 +146,6 @@ class ClosedWindows:
 
 
 def union(numbers: I64, others: I64) -> I64:
-    """Return the sorted union of two ascending arrays."""
     if np.array_equal(numbers, others):
         return numbers
     both = np.sort(np.concatenate([numbers, others]), kind="stable")
@@ -155,7 +154,7 @@ def union(numbers: I64, others: I64) -> I64:
 
 
 def check_ascending(numbers: I64) -> None:
-    """Raise ValueError unless window numbers rise strictly."""
+    """Raise ValueError unless the window numbers are strictly increasing."""
     if (numbers[1:] <= numbers[:-1]).any():
         raise ValueError("the windows are out of order")
 

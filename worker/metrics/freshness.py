@@ -57,7 +57,7 @@ class FreshnessMetrics:
     """Sums of both models' predictions, in total and per event-time window. Not thread-safe."""
 
     def __init__(self, frozen_s: float, window_us: int | None, lateness_us: int) -> None:
-        """Keep no windows if `window_us` is None."""
+        """Create empty metrics. If `window_us` is None, only totals are kept."""
         self._frozen_s = frozen_s
         self._totals = [ScoreSums(1, _TOTAL_BINS) for _ in range(2)]
         self._windows = [
@@ -69,7 +69,7 @@ class FreshnessMetrics:
     def update(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
-        """Add examples that both models predicted, skipping those where either is NaN. All arrays have shape [n]."""
+        """Add the live and frozen models' predictions for the same examples, skipping any with a NaN."""
         logits = [logits_of(live), logits_of(frozen)]
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
         units = None

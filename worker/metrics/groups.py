@@ -38,7 +38,7 @@ class GroupedSums:
     """
 
     def __init__(self, capacity: int, n_bins: int | None) -> None:
-        """`n_bins` is the size of the score histograms, or None for numeric labels."""
+        """Create empty groups. `n_bins` is the size of the score histograms, or None for numeric labels."""
         self.capacity = capacity
         self._rows: dict[str, int] = {}  # row 0 is OTHER
         self._n_bins = n_bins

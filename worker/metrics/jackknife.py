@@ -1,7 +1,7 @@
-"""Confidence intervals by a leave-one-block-out jackknife (Efron and Stein 1981).
+"""Confidence intervals by a jackknife over consecutive blocks of the stream (Efron and Stein 1981).
 
-Differences between models drift as the models train, and that trend is not noise. So only differences between
-neighboring blocks count (mean square successive difference; von Neumann et al. 1941).
+Differences between models drift as the models train. To avoid counting that trend as noise, the variance uses
+only differences between neighboring blocks (von Neumann et al. 1941).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def sums_without_each(values: F64) -> F64:
-    """Return float64[1 + n, ...]: the sum over all n blocks, then the sum without each block."""
+    """Return the sum over all n blocks of data, followed by each leave-one-out sum: float64[1 + n, ...]."""
     total = values.sum(axis=0, keepdims=True)
     return np.concatenate([total, total - values])
 

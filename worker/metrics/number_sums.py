@@ -1,4 +1,4 @@
-"""Sums for the metrics of numeric labels, for many sets of examples at once.
+"""Running sums for regression metrics, kept for many groups of examples at once.
 
 The interface matches ScoreSums (worker.metrics.sums). The sums are float64, so the order of the examples may
 change the last digits.
@@ -24,7 +24,7 @@ _LEAST = 1e-12
 
 
 class SettledNumbers(NamedTuple):
-    """The sums of one set of examples. All but `examples` are weighted.
+    """The sums from which regression metrics are computed. All but `examples` are weighted.
 
     `entropy` sums label * log(label), for the baseline's deviance. It and `deviance` skip negative values.
     """
@@ -57,7 +57,7 @@ class SettledNumbers(NamedTuple):
 
 
 class NumberSums:
-    """The sums of `n_rows` independent sets of examples with numeric labels."""
+    """Running sums for regression metrics, with one row for each of `n_rows` groups of examples."""
 
     def __init__(self, n_rows: int) -> None:
         self._sums: F64 = np.zeros((n_rows, len(SettledNumbers._fields)))
@@ -113,11 +113,11 @@ class NumberSums:
         self._sums[: len(rows)] = kept
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
-        """Return the first `n_rows` sets (default: all), for load()."""
+        """Serialize the sums of the first `n_rows` groups (default: all), for load()."""
         return {"numbers": self._sums[:n_rows].astype("<f8").tobytes()}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(), zeroing the remaining sets. Raises MetricsError."""
+        """Restore the sums from to_dict() output, zeroing any further groups. Raises MetricsError if invalid."""
         try:
             found = np.frombuffer(state["numbers"], "<f8").reshape(-1, self._sums.shape[1])
         except (KeyError, TypeError, ValueError) as error:

@@ -1,6 +1,6 @@
 """The popularity baseline that a ranking model has to beat, evaluated on the same examples.
 
-Items are scored by their clicks and by their CTR in the last hour, as counted before their slate.
+Items are scored by their clicks and by their CTR in the hour before the slate was shown.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _NO_ROWS: U32 = np.empty((0, _LAYOUT.width), np.uint32)
 
 
 class Popularity:
-    """Recent clicks and views by item ID, and the AUC of ranking by them. Not thread-safe.
+    """The popularity baseline: recent clicks and views per item, and the AUC of ranking by them.
 
-    Counts of several workers add up exactly. A worker scores by its own counts plus those it started with.
+    A worker scores by its own counts plus those it started with. Counts merge exactly. Not thread-safe.
     """
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Popularity:
         event_ts_us: I64,
         weights: I64 | None,
     ) -> F32:
-        """Score examples as float32[2, n], then count them. `shown` has item IDs, and `groups` slate keys."""
+        """Return each shown item's recent clicks and CTR (float32[2, n]), then update the counts."""
         starts = slate_starts(groups, np.arange(len(groups)))
         if are_adjacent(starts):
             return self._update(shown, starts, clicked, event_ts_us, weights)
@@ -91,7 +91,7 @@ class Popularity:
         return scores
 
     def aucs(self) -> tuple[float | None, ...]:
-        """Return the AUC of each score over all examples so far."""
+        """Return the AUC of each popularity score (recent clicks, recent CTR) over all examples so far."""
         return tuple(binned_auc(*one)[0] for one in self._histogram)
 
     def merge(self, other: Popularity) -> None:
@@ -100,7 +100,7 @@ class Popularity:
         self._add(keys, rows)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Score with the counts in a result of to_dict(), without reporting them again. Raises as load() does."""
+        """Start from saved click counts, which are used for scoring but excluded from to_dict()."""
         known = Popularity()
         known.load(state)
         keys, rows = known._counted()
@@ -115,7 +115,7 @@ class Popularity:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(). Raises MetricsError, KeyError, TypeError, ValueError."""
+        """Restore the counts from to_dict() output. Invalid input raises MetricsError or a built-in error."""
         keys = np.frombuffer(state["keys"], "<u8").astype(np.uint64)
         rows = np.array([unpack(column) for column in state["rows"]], np.uint32).T
         histogram = unpack(state["histogram"])
@@ -130,7 +130,7 @@ class Popularity:
         self._set(keys, rows, None)
 
     def _set(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
-        """Replace the rows, leaving capacity for `more`. `before` has inherited counts for the same keys."""
+        """Replace the click counts, with room for `more` items. `before` holds counts from a saved state."""
         # Allocate little, because merging the workers' reports creates many of these objects.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
@@ -141,7 +141,7 @@ class Popularity:
         self._before: U32 = _NO_ROWS if before is None else _with_room(before, capacity)
 
     def _make_room(self, more: int) -> None:
-        """Make capacity for more keys, by growing or by dropping the least clicked."""
+        """Make room for `more` items, by growing the table or by dropping the least clicked items."""
         known = int(self._known)
         if known + more > _CAPACITY:
             self._forget()
@@ -156,7 +156,7 @@ class Popularity:
         return places
 
     def _counted(self) -> tuple[U64, U32]:
-        """Return the keys and rows with recent counts, starting with the row of all items."""
+        """Return the item IDs that have recent counts, and those counts. The first row is the overall total."""
         rows = self._rows[: self._known]
         kept = _is_recent(rows, int(rows[0, LAST]))
         kept[0] = True

@@ -169,7 +169,7 @@ class ProgressiveMetrics:
         return None if self._freshness is None else self._freshness.summary()
 
     def _open_windows(self, event_ts_us: I64) -> I64:
-        """Return the window number of each of the next examples, or NO_WINDOW, as int64[n]."""
+        """Return each example's time window number, or NO_WINDOW if it is late or windows are disabled."""
         if self._windows is None:
             return np.full(len(event_ts_us), NO_WINDOW)
         numbers, late = self._windows.numbers_of(event_ts_us)
@@ -184,7 +184,7 @@ class ProgressiveMetrics:
         return None if self._ranking is None else self._ranking.total()
 
     def plain_order(self) -> PlainOrder | None:
-        """Return the stronger popularity baseline, or None if none is measured."""
+        """Return the metrics of the better popularity baseline (clicks or CTR), or None if not measured."""
         if self._popularity is None or self._ranking is None:
             return None
         total, latest = self._ranking.total(), self._ranking.latest_half()
@@ -197,7 +197,7 @@ class ProgressiveMetrics:
         return PlainOrder(*found[at], latest=both)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Reset the metrics, but keep the click counts of a result of to_dict() or popularity_state()."""
+        """Reset the metrics, but keep the popularity baseline's click counts from the saved `state`."""
         self.clear()
         if self._popularity is not None and state.get("popularity") is not None:
             # If the counts are unreadable, start without them.
@@ -276,7 +276,7 @@ class ProgressiveMetrics:
 
     @classmethod
     def from_dict(cls, state: Mapping[str, Any], spec: MetricsSpec | None = None) -> Self:
-        """Invert to_dict(). Raises MetricsError if the state is damaged or has a different spec."""
+        """Create metrics from to_dict() output. Raises MetricsError if it is corrupt or its settings differ."""
         metrics = cls(spec)
         afresh = metrics.restore(state)
         if afresh:
@@ -354,7 +354,7 @@ class ProgressiveMetrics:
 
 
 def popularity_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the part of a result of to_dict() that begin_after() uses."""
+    """Extract the popularity baseline's click counts from a saved metrics state."""
     found = {"popularity": state["popularity"]} if "popularity" in state else {}
     others = {name: popularity_state(each) for name, each in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

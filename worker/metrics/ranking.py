@@ -90,7 +90,7 @@ def _no_examples(others: int) -> _Examples:
 
 
 class _Sums(NamedTuple):
-    """Immutable sums: a total, int64[sums], and one row per ascending window number, int64[n, sums].
+    """Immutable sums for the ranking metrics, in total and per time window.
 
     Sums that exceed an int64 are Python integers.
     """
@@ -116,7 +116,7 @@ class _Sums(NamedTuple):
         return _Sums(self.total, self.numbers[-most:], self.windows[-most:])
 
     def _spread(self, numbers: I64) -> I64:
-        """Return the sums of a superset of the windows."""
+        """Return the per-window sums expanded to the window numbers `numbers`, with zeros for added windows."""
         if len(numbers) == len(self.numbers):
             return self.windows
         windows = np.zeros((len(numbers), len(self.total)), self.windows.dtype)
@@ -125,7 +125,7 @@ class _Sums(NamedTuple):
 
 
 def impression_keys(names: Sequence[str], codes: I64) -> U64:
-    """Hash the result of worker.metrics.groups.encode into keys for RankingMetrics."""
+    """Hash the impression column's values into uint64 keys. Example i has the value names[codes[i]]."""
     hashes = [xxh3_64_intdigest(name.encode("utf-8", "surrogatepass")) for name in names]
     keys = np.array(hashes, np.uint64)
     if names and names[-1] == NONE:
@@ -186,7 +186,7 @@ class RankingMetrics:
         return self._summary(known.windows[known.numbers == number].sum(axis=0))
 
     def latest_half(self) -> RankingSummary | None:
-        """Return the metrics of the latest windows with half of the GAUC examples, or None if that is all."""
+        """Return the ranking metrics of about the latest half of the stream, or None if it is too short."""
         windows = self._known().windows[::-1]
         mixed = windows[:, _MIXED].cumsum()
         taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
@@ -231,10 +231,7 @@ class RankingMetrics:
         }
 
     def load(self, state: Mapping[str, Any], *, others: bool = True) -> None:
-        """Restore a result of to_dict(), including its baseline scores if `others`.
-
-        Raises MetricsError, KeyError, TypeError, ValueError.
-        """
+        """Restore from to_dict() output, including the baselines' sums if `others`. Raises if it is invalid."""
         numbers = np.frombuffer(state["windows"], "<i8")
         check_ascending(numbers)
         sums = np.array([unpack(column) for column in state["sums"]], np.int64).T
@@ -270,7 +267,7 @@ class RankingMetrics:
         self._settled = _Sums(sums[0], numbers, sums[1:])
 
     def _known(self) -> _Sums:
-        """Return the cached sums including pending impressions. Do not modify the result."""
+        """Return the cached sums, including impressions that may be incomplete. Do not modify the result."""
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):

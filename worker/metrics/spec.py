@@ -103,7 +103,7 @@ class MetricsSpec:
 
     @classmethod
     def from_dict(cls, found: Mapping[str, Any]) -> Self:
-        """Invert to_dict(). Raises TypeError, KeyError or MetricsError for invalid input."""
+        """Create the settings from to_dict() output. Raises TypeError, KeyError or MetricsError if invalid."""
         heads = tuple((str(name), bool(numbers)) for name, numbers in found.get("heads", ()))
         return cls(**{**found, "group_by": tuple(found["group_by"]), "heads": heads})
 

@@ -91,9 +91,9 @@ class MetricSummary:
 
 @dataclass(frozen=True, slots=True)
 class RankingSummary:
-    """The ranking metrics of a set of impressions. Undefined metrics are None.
+    """The ranking metrics of a set of impressions. `others` has the GAUC of each baseline.
 
-    clicked, mixed: The impressions behind NDCG@k and MRR, and behind GAUC. others: The baselines' GAUC.
+    clicked, mixed: The number of impressions with a click, and with both a click and a non-click.
     """
 
     impressions: int

@@ -1,4 +1,4 @@
-"""The sums from which all metrics of binary labels are computed, for many sets of examples at once."""
+"""Running sums for binary classification metrics, kept for many groups of examples at once."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def weight_units(weights: F32) -> I64:
 
 
 class SettledSums(NamedTuple):
-    """The final sums of one set of examples, without its histogram.
+    """The sums from which the classification metrics of a group of examples are computed.
 
     `losses` and `predictions` are weighted, in units of 2^-30. The weights are in units of 1 / WEIGHT_ONE.
     """
@@ -78,11 +78,7 @@ class SettledSums(NamedTuple):
         )
 
     def plus(self, other: SettledSums) -> SettledSums:
-        """Return the sums of both sets.
-
-        The AUC of pairs across the sets is assumed to be the mean AUC within them, which holds for similar
-        data.
-        """
+        """Return the combined sums of two groups of examples. The AUC is approximated by a weighted mean."""
         for one, rest in ((self, other), (other, self)):
             if not rest.examples:
                 return one
@@ -108,7 +104,7 @@ class SettledSums(NamedTuple):
 
 
 class ScoreSums:
-    """The sums of `n_rows` independent sets of examples, each with a score histogram per label.
+    """Running sums and score histograms for classification metrics, for `n_rows` groups of examples.
 
     The first weighted example switches to weighted sums, in which earlier examples weigh 1.
     """
@@ -152,7 +148,7 @@ class ScoreSums:
         self._carry()
 
     def _carry(self) -> None:
-        """Move the whole parts of losses and predictions aside before they overflow. No metric changes."""
+        """Move the integer parts of the fixed-point sums to separate counters, to prevent int64 overflow."""
         if max(self._losses.sum(dtype=float), self._predictions.sum(dtype=float)) < _CARRY_FROM:
             return
         self.weigh()
@@ -162,7 +158,6 @@ class ScoreSums:
             sums &= (1 << _SUM_BITS) - 1
 
     def weigh(self) -> None:
-        """Switch from counts to weighted sums. Idempotent."""
         if self._weighted is None:
             self._weighted = np.zeros((3, len(self.examples)), np.int64)
             self._weighted[2] = self._histogram[:, 1].sum(axis=1)
@@ -177,7 +172,7 @@ class ScoreSums:
         return self.settled(row).summary()
 
     def settled(self, row: int = 0, *, auc: float | None = None) -> SettledSums:
-        """Return one set's sums without its histogram. Pass `auc` if the exact value is known."""
+        """Return one group's sums and AUC. Pass `auc` if the exact value is known."""
         negatives, positives = self._histogram[row]
         error: float | None = 0.0
         if auc is None:
@@ -229,7 +224,7 @@ class ScoreSums:
             values[: len(rows)] = kept
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
-        """Return the first `n_rows` sets (default: all) as packed counts, with sparse histograms."""
+        """Serialize the sums of the first `n_rows` groups (default: all), with sparse histograms."""
         rows = slice(0, n_rows)
         cells = self._histogram[rows].reshape(-1)
         filled = np.flatnonzero(cells)
@@ -244,7 +239,7 @@ class ScoreSums:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(), zeroing the remaining sets. Raises MetricsError."""
+        """Restore the sums from to_dict() output, zeroing any further groups. Raises MetricsError if invalid."""
         try:
             sums = [unpack(state[name]) for name in ("examples", "losses", "predictions")]
             filled = np.cumsum(unpack(state["gaps"]))
@@ -280,7 +275,7 @@ def pack(counts: I64) -> bytes:
 
 
 def unpack(data: bytes) -> I64:
-    """Invert pack() into a new int64 array. Raises ValueError for invalid data."""
+    """Deserialize packed counts into a new int64 array. Raises ValueError for invalid data."""
     if not data or data[0] not in _SIZES:
         raise ValueError("invalid packed counts")
     values = np.frombuffer(data, f"<u{data[0]}", offset=1).astype(np.int64)

@@ -22,7 +22,7 @@ _FIRST = np.zeros(1, np.int64)
 
 
 class _Window:
-    """One open window: sums, and the scores themselves up to exact_limit examples."""
+    """The metric sums of one unfinished time window. Small windows also keep raw scores for an exact AUC."""
 
     def __init__(self, n_bins: int, exact_limit: int) -> None:
         self.sums = ScoreSums(1, n_bins)
@@ -114,12 +114,11 @@ class _NumberWindow:
 
 
 class EventTimeWindows:
-    """Windows of window_us, aligned to the Unix epoch, that close as the event clock passes them.
+    """Metrics per event-time window. Windows are `window_us` long and aligned to the Unix epoch.
 
-    The event clock is the largest event time seen. A window closes when the clock is lateness_us
-    past its end; an example that comes later is counted in late and belongs to no window. Only the
-    `keep` latest windows are kept. AUC is exact while a window has at most exact_limit examples. A
-    closed window drops its histogram: a thousand of them may be saved every second.
+    A window closes when the latest event time is `lateness_us` past its end. Later examples for that window
+    are only counted in `late`. The `keep` latest windows are kept. AUC is exact up to `exact_limit` examples
+    per window. Closed windows drop their histograms to keep the saved state small.
     """
 
     def __init__(
@@ -132,7 +131,7 @@ class EventTimeWindows:
         *,
         of_numbers: bool = False,
     ) -> None:
-        """With `of_numbers`, update() takes predictions and labels as NumberSums.add does."""
+        """Create empty windows. `of_numbers` selects regression metrics instead of classification metrics."""
         self._of_numbers = of_numbers
         self.window_us = window_us
         self.lateness_us = lateness_us
@@ -184,11 +183,10 @@ class EventTimeWindows:
         return [self._summary(number, closed) for number in sorted(closed)]
 
     def merge(self, other: EventTimeWindows) -> None:
-        """Add another object's windows. A window that either has closed is closed.
+        """Merge in another object's windows. A window that is closed in either object is closed in the
+        result.
 
-        If both have examples in a window that one of them has closed, the AUC is the mean of both,
-        weighted by pairs, with an unknown error. For an exact AUC, merge before windows close
-        (lateness_us).
+        If both have examples in such a window, its AUC is only approximated by a weighted mean.
         """
         if (self.window_us, self.lateness_us) != (other.window_us, other.lateness_us):
             raise MetricsError(
@@ -233,7 +231,7 @@ class EventTimeWindows:
         return self._windows[number]
 
     def _open_from(self, clock: I64) -> I64:
-        """Return the number of the first open window at each value of the event clock."""
+        """Return the number of the first window that is still open at each of the given event times."""
         return (clock - self.lateness_us) // self.window_us
 
     def _advance(self, event_ts_us: int) -> list[WindowSummary]:
@@ -254,7 +252,6 @@ class EventTimeWindows:
             self._closed = self._closed.plus(ClosedWindows.of(sums, of_numbers=self._of_numbers))
 
     def _forget(self) -> None:
-        """Drop all but the `keep` latest windows."""
         excess = len(self._windows) + len(self._closed) - self._keep
         if excess > 0:
             last = sorted([*self._windows, *self._closed.numbers[:excess].tolist()])[excess - 1]

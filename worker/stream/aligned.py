@@ -1,4 +1,4 @@
-"""Cut a worker's stream at the ends of the event-time windows that all workers share (ps.alignment)."""
+"""Split a worker's stream at the boundaries of the time windows that all workers share (ps.alignment)."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.micro_batch import MicroBatch
 
-# Ticks of a later pass over the stream come after all ticks of an earlier one.
+# The time buckets (ticks) of a later pass over the stream come after all those of an earlier pass.
 TICKS_PER_PASS = 1 << 32
 
 
 class Windows(Protocol):
-    """The source of windows; see worker.alignment.Alignment."""
+    """The interface that grants a worker the event-time windows it may read (worker.alignment.Alignment)."""
 
     def window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
 
@@ -40,10 +40,10 @@ class Windows(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BatchingRules:
-    """The rules for cutting a stream into batches.
+    """The rules for splitting a stream into batches. `first_tick` offsets all time bucket numbers.
 
-    times, sizes: Return each row's event time in microseconds, and its number of examples.
-    size_at, first_tick: Returns the batch size limit at a stream position, and an offset for all ticks.
+    times, sizes: Functions that return each row's event time in microseconds, and its number of examples.
+    size_at: A function that returns the batch size limit at a stream position.
     """
 
     times: Callable[[MicroBatch], I64]
@@ -55,7 +55,7 @@ class BatchingRules:
 def aligned(
     pieces: Iterator[MicroBatch | None], windows: Windows, cutting: BatchingRules
 ) -> Iterator[MicroBatch | None]:
-    """Yield the same records, each once its window is open. A None follows each piece, so that no batch spans two."""
+    """Yield records once the other workers reach their time window. None marks each batch boundary."""
     buffer = _Buffer(cutting)
     try:
         for piece in pieces:
@@ -77,7 +77,7 @@ def aligned(
 def _released(
     buffer: _Buffer, windows: Windows, *, flush: bool
 ) -> Generator[MicroBatch | None, None, bool]:
-    """Yield buffered records until less than a batch is left, or with flush none. Return False if the worker is leaving."""
+    """Yield the full buffered batches, or all records with `flush`. Return False if the worker is stopping."""
     while buffer.has_batch or (flush and not buffer.is_empty):
         window = windows.window(*buffer.outlook())
         if window is None:
@@ -90,10 +90,10 @@ def _released(
 
 
 class _Buffer:
-    """Records that wait for their window.
+    """A buffer of records that wait until the other workers reach their time window.
 
-    A record's tick is that of the latest event time up to it, as in worker.stream.merge. A slate has the tick of its last record,
-    and slates that overlap count as one.
+    A record's time bucket comes from the latest event time up to that record. All records of a slate, or of
+    overlapping slates, get the last record's bucket.
     """
 
     def __init__(self, cutting: BatchingRules) -> None:
@@ -133,7 +133,7 @@ class _Buffer:
         self._ticks = ticks
 
     def outlook(self) -> tuple[list[int], int]:
-        """Return the ticks of the 1st, 2nd, 4th, ... example, and the last tick up to which all records fit into one batch."""
+        """Return the time buckets of examples 1, 2, 4, ..., and the last bucket that fits in the next batch."""
         fitting = self._fitting(self._size())
         before = self._before[: fitting + 1] - self._before[0]
         marks = (1 << np.arange(int(before[-1]).bit_length())) - 1
@@ -142,7 +142,7 @@ class _Buffer:
         return ticks.tolist(), int(fits_until)
 
     def take(self, window: Window) -> MicroBatch:
-        """Remove the next records of a window, at most one batch of them."""
+        """Remove and return up to one batch of the records that fall within a time window."""
         assert self._held is not None  # noqa: S101  # the caller has checked
         count = int(np.searchsorted(self._ticks, window.end, "right"))
         full = self._fitting(self._size())
@@ -161,6 +161,6 @@ class _Buffer:
         return self._cutting.size_at(0 if self._held is None else self._held.begin)
 
     def _fitting(self, examples: int) -> int:
-        """Return how many records have at most this many examples together, but at least one."""
+        """Return how many of the next records fit within a limit of `examples` examples, but at least one."""
         count = int(np.searchsorted(self._before, self._before[0] + examples, "right")) - 1
         return max(count, 1)

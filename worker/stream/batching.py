@@ -1,4 +1,4 @@
-"""Regrouping of a stream's pieces into batches of `batch_size` examples."""
+"""Regroup chunks of stream records into batches of `batch_size` examples."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def batches_of_slates(
 ) -> Iterator[MicroBatch]:
     """Yield batches of as many whole slates as fit, but at least one. Overlapping slates stay together.
 
-    pieces: Pieces that end between slates (worker.stream.slates).
+    pieces: Chunks of records that do not split any slate (worker.stream.slates).
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     """

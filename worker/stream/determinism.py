@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 def watched(stream: Iterable[Prepared], features: FeatureSpec) -> Iterator[Prepared]:
-    """Yield the batches unchanged, rerunning the functions on batches 1, 2, 4, 8 and so on."""
+    """Yield the batches unchanged, and occasionally check that user-defined functions are deterministic."""
     reported: set[str] = set()
     for number, prepared in enumerate(stream, start=1):
         if number & (number - 1) == 0:

@@ -37,10 +37,9 @@ _NO_SLOT = np.uint64(0)
 
 @dataclass(frozen=True, slots=True)
 class EventKeys:
-    """The keys of the usable records that have a value in the unique column.
+    """The deduplication keys of a batch's records, hashed from the column that identifies an event.
 
-    places: int64[k], the ascending places of the records.
-    rows: float32[k, 3], the row to store for each.
+    places, rows: The records' ascending stream positions, and the state row to store for each.
     within_s: The largest time difference at which equal keys are the same event.
     are_distinct: True if the keys are known to differ from each other.
     """
@@ -52,18 +51,17 @@ class EventKeys:
     are_distinct: bool
 
     def between(self, begin: int, end: int) -> EventKeys:
-        """Return a view of the keys of the places [begin, end)."""
+        """Return a view of the keys of the records at stream positions [begin, end)."""
         return self.chosen(slice(*np.searchsorted(self.places, (begin, end)).tolist()))
 
     def chosen(self, part: slice | I64) -> EventKeys:
-        """Return the keys at some indexes."""
         own = self.places[part], self.fids[part], self.rows[part]
         return EventKeys(*own, self.within_s, self.are_distinct)
 
     def duplicates(self, pull: Pull) -> Bool | None:
-        """Return which events were seen before, or None if none was.
+        """Return a mask of the duplicate events, or None if there are none.
 
-        An event at its stored position is being read again, and is not a duplicate.
+        A record that is reread at the same stream offset, such as after a restart, is not a duplicate.
         """
         stored = pull({_TABLE: self.fids})[_TABLE]
         # Compared as bytes, because NumPy would release the GIL and wait to get it back.
@@ -84,7 +82,7 @@ class EventKeys:
         return found if found.any() else None
 
     def updates(self) -> dict[str, StateUpdate]:
-        """Return the update that records these events. Of equal keys, the last one counts."""
+        """Return the state update that marks these events as seen. For a repeated key, the last event wins."""
         keys = self
         if not self.are_distinct:
             keys = self.chosen(
@@ -109,16 +107,12 @@ class UniqueEvents:
     name_in_source: Callable[[str], str] = str
 
     def table_spec(self) -> TableSpec:
-        """Return the table of seen events. All keys are in slot 0, and replicas do not need them."""
+        """Return the specification of the state table of seen events, which is not sent to replicas."""
         ttl_s = None if self.within_s is None else math.ceil(self.within_s)
         return replace(state_table(_TABLE, _WIDTH, Overwrite(), {0: ttl_s}), is_served=False)
 
     def keys(self, raw: MicroBatch, places: I64, event_ts_us: I64) -> EventKeys:
-        """Return the keys of some of the records in `raw`.
-
-        places, event_ts_us: The ascending positions and the times of the examples, possibly several per
-            record.
-        """
+        """Return the deduplication keys of the records in `raw` at the ascending stream positions `places`."""
         own, first = np.unique(places, return_index=True)
         rows = np.searchsorted(raw.places, own)
         column, _ = identifiers(raw.columns.column(self.column))

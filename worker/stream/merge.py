@@ -39,9 +39,9 @@ _WAITING_RECORDS = 1 << 18
 
 @dataclass(frozen=True, slots=True)
 class Feed:
-    """One partition to merge, starting at record `begin`. `open` yields its chunks from an offset.
+    """One input partition of the event-time merge. `open` yields its chunks from offset `begin` or later.
 
-    earliest: A lower bound on its keys. The partition is not opened until the merge reaches that time.
+    earliest: A lower bound on its event times. The partition is not opened until the merge reaches that time.
     """
 
     partition: str
@@ -149,7 +149,6 @@ class _Reading:
 
     @property
     def is_open(self) -> bool:
-        """Whether the partition's file is open."""
         return self._chunks is not None
 
     @property
@@ -198,7 +197,7 @@ class _Reading:
             # The error recurs once the earlier records have been taken.
 
     def count_to(self, limit: tuple[int, int]) -> int:
-        """Return how many buffered records sort at or before (key, rank)."""
+        """Return how many buffered records sort at or before `limit`, an (event time, partition rank) pair."""
         key, rank = limit
         return int(np.searchsorted(self.keys, key, "right" if self.rank <= rank else "left"))
 
@@ -208,7 +207,6 @@ class _Reading:
         return self._waiting[0].within(begin, self.position)
 
     def close(self) -> None:
-        """Close the file. fill() reopens it."""
         close_stream(self._chunks)
         self._chunks = None
 
@@ -254,7 +252,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
 
 
 def _alone(part: TimedChunk, place: int) -> MicroBatch:
-    """Build a piece from one partition without copying."""
+    """Build a micro-batch from one partition's chunk without copying."""
     chunk = part.chunk
     shift = place - chunk.span.begin
     return MicroBatch(

@@ -30,15 +30,14 @@ class InvalidRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """The records [begin, end) of a worker's stream, merged from its partitions. The caller owns it.
+    """The records at positions [begin, end) of a worker's stream, merged from its partitions.
 
-    A "place" is a position in the merged stream. Each record is a row, rejected or skipped, and an exploded
-    record may be several rows.
+    Each record is a row, rejected or skipped. A record with item lists may be exploded into several rows.
 
-    places, event_ts_us: Each row's place, ascending, and its time, which is negative if it is not trusted.
+    places, event_ts_us: Each row's stream position, ascending, and its event time (negative if untrusted).
     origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first.
     offsets: Each partition's offset at the start of the batch.
-    slates: The place at which each row's slate begins, or None if each record is its own slate.
+    slates: The stream position at which each row's slate begins, or None if each record is its own slate.
     ranks: Each partition's 1-based rank in the source, or None if this worker reads all partitions.
     """
 
@@ -56,7 +55,7 @@ class MicroBatch:
     ranks: Mapping[str, int] | None = None
 
     def ranks_at(self, places: I64) -> I64 | None:
-        """Return the rank of each record's partition, int64[n]; None if there are no ranks."""
+        """Return the source order of each record's partition, or None if this worker reads all partitions."""
         if self.ranks is None:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
@@ -66,11 +65,11 @@ class MicroBatch:
 
     @property
     def slate_starts(self) -> I64:
-        """The place at which each row's slate begins, int64[n]."""
+        """The stream position at which each row's slate begins, int64[n]."""
         return self.places if self.slates is None else self.slates
 
     def slates_at(self, rows: slice | I64 | Bool) -> I64 | None:
-        """Return `slates` for some of the rows."""
+        """Return the slate start positions of the given rows, or None if each record is its own slate."""
         return None if self.slates is None else self.slates[rows]
 
     @property
@@ -90,12 +89,12 @@ class MicroBatch:
         return [invalid_record.record for invalid_record in self.invalid_records]
 
     def source_of(self, place: int) -> tuple[str, int]:
-        """Return the partition and offset of the record at a place."""
+        """Return the partition and offset of the record at a position in the merged stream."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
         return self.partitions[number], self.offsets[number] + self._counts(place)[number]
 
     def split_at(self, place: int) -> tuple[MicroBatch, MicroBatch]:
-        """Split the batch at a place without copying columns. No record may have several rows."""
+        """Split the batch in two at a stream position, without copying. Records must not be exploded yet."""
         row = int(np.searchsorted(self.places, place))
         cut = place - self.begin
         invalid_records = [
@@ -173,7 +172,7 @@ class MicroBatch:
         return offsets
 
     def only(self, rows: I64) -> MicroBatch:
-        """Return the batch with only these rows, int64[k], ascending. Its spans do not change."""
+        """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
         chosen = np.zeros(len(self.places), np.bool_)
         chosen[rows] = True
         return replace(
@@ -218,7 +217,7 @@ class MicroBatch:
         )
 
     def _offsets_at(self, places: I64) -> I64:
-        """Return each partition's offset at each of k places, int64[k, partitions]."""
+        """Return each partition's offset at each of k merged-stream positions, int64[k, partitions]."""
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))
         if self.origins is None:
             offsets[:, 0] += places - self.begin

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def sampled(
     records: MicroBatch, batch: Batch, sampling: NegativeSampling
 ) -> tuple[MicroBatch, Batch, I64 | None]:
-    """Keep all positives and a fraction of the negatives. Positions still advance past the rest.
+    """Keep all positives and a sampled fraction of the negatives. The stream offsets still cover all.
 
     Returns the kept records, the matching batch, and the kept row indices, or None if all were kept.
     """

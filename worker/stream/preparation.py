@@ -37,10 +37,10 @@ TOO_FAR_AHEAD = "event time too far ahead of the records around it, as those of 
 
 
 class CountedExamples(NamedTuple):
-    """The examples that update state features, including those that are not trained on.
+    """The examples that update stateful features such as counts, including those not used for training.
 
     batch, groups, places: Their features, slate numbers and stream positions.
-    learned: Each training example's index here, or -1 if it was counted earlier. None if they are the same.
+    learned: Each training example's index in `batch`, or -1 if already counted. None means the same order.
     numbers: The values whose means are tracked (model.assemble), if any.
     views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
     """
@@ -53,11 +53,11 @@ class CountedExamples(NamedTuple):
     views: Bool | None = None
 
     def learning(self, rows: I64) -> CountedExamples:
-        """Restrict the training examples to these rows. The counted examples do not change."""
+        """Return a copy in which only the given rows are trained on. All examples still update the state."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
     def without(self, places: I64, rows: I64) -> CountedExamples:
-        """Remove the examples of the records at `places`. `rows` are the remaining training examples."""
+        """Remove the examples at the stream positions `places`. `rows` are the remaining training examples."""
         left = ~np.isin(self.places, places)
         own, learned = np.flatnonzero(left), self.learned
         if learned is not None:
@@ -94,7 +94,6 @@ class Prepared:
     seen: CountedExamples | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
-        """Return a copy with the batch's lookups attached."""
         return replace(self, lookups=lookups)
 
     @property
@@ -121,7 +120,7 @@ class Prepared:
         return Prepared(good, select(self.batch, left), self.retimed, repeated=self.repeated), left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
-        """Yield views of n records each. Every record must be one example, and none may be retimed."""
+        """Split the batch into views of n records. Requires one example per record and no corrected times."""
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.between(part.begin, part.end)
@@ -157,7 +156,7 @@ def _whole(
     batch_size: int | None,
     unique: UniqueEvents | None,
 ) -> Iterator[Prepared]:
-    """Prepare batches as prepare() does, but without negative sampling."""
+    """Convert micro-batches of raw records to training batches, without negative sampling."""
     for raw in stream:
         if batch_size is None or raw.end - raw.begin <= batch_size:
             yield _prepared(raw, examples, clock, unique)
@@ -217,7 +216,7 @@ def _prepared(
 
 
 def _read_before_counted(seen: CountedExamples) -> CountedExamples:
-    """List each example of overlapping slates twice: to read inputs at its slate's start, and to count."""
+    """Duplicate interleaved slates' examples: one copy reads state at the slate's start, one updates it."""
     batch, n = seen.batch, seen.batch.size
     _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
     order = np.argsort(np.append(2 * first[slate], 2 * np.arange(n) + 1), kind="stable")
@@ -240,9 +239,9 @@ def _read_before_counted(seen: CountedExamples) -> CountedExamples:
 def _with_counters(
     seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
 ) -> CountedExamples | None:
-    """Combine count-only records with the training examples that were not counted earlier.
+    """Merge the records that only update counters with the training examples that were not yet counted.
 
-    Unusable count-only records are dropped, because they will never have an example. Returns None if empty.
+    Invalid counter records are dropped. Returns None if nothing remains.
     """
     found = examples.assemble(counters.columns, counters.event_ts_us)
     if found.bad_rows:

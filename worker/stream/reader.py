@@ -65,7 +65,7 @@ class StreamReader:
     sizes, at_once, size_at: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
-    windows: Aligns the stream with those of other workers, which may be in another pass.
+    windows: Keeps the stream aligned with other workers in event time.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class StreamReader:
     def _ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        """Return MicroBatch.ranks. Partitions that are gone still count, so deleting old files lowers no rank."""
+        """Return each partition's order in the source, counting deleted partitions so that ranks never drop."""
         if self._windows is None:
             return None
         listed = self._source.partitions()
@@ -231,7 +231,7 @@ class StreamReader:
                 return
 
     def _begins(self, partitions: Sequence[str]) -> Positions:
-        """Return the event time until which each partition can stay closed."""
+        """Return each partition's earliest plausible event time. The merge opens it only at that time."""
         found = {name: self._begin_of(name) for name in partitions}
         before = BEFORE_ALL
         for name in sorted(found, key=found.__getitem__):
@@ -271,7 +271,7 @@ class StreamReader:
         return np.array(self._first, np.int64)
 
     def _previewed(self, partition: str) -> list[int]:
-        """Return the times of a partition's first records. They do not depend on its chunks, so neither does the stream's order."""
+        """Return the event times of a fixed number of a partition's first records, whatever its chunk size."""
         times: list[int] = []
         if isinstance(self._event_time, OffsetClock):
             return times
@@ -307,10 +307,9 @@ class StreamReader:
 
 
 def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> list[Positions]:
-    """Return the successive positions to read up to, so that no batch crosses a shard's position.
+    """Return the successive stream offsets to read up to, so that no batch crosses any shard's offset.
 
-    Shards that one worker has fed are totally ordered. After several workers, each shard may be ahead in a
-    different partition, and the partitions are then leveled one at a time.
+    If different shards are ahead in different partitions, the partitions are caught up one at a time.
     """
     own = [{name: each.get(name, 0) for name in partitions} for each in states]
     ordered = sorted(own, key=lambda each: sum(each.values()))

@@ -1,8 +1,8 @@
 """Experience replay, which mixes earlier examples into the stream so that the model forgets less.
 
-The replayed examples depend only on the partition and offset, so a record that is read again brings the same
-ones. Each partition is divided into blocks. A hash of the block selects one run of earlier records, uniformly
-over all history, so each block needs only one extra read.
+Each partition is divided into blocks of consecutive records. A hash of the block's offset selects one range
+of earlier records to replay, uniformly over all history. Replay is therefore deterministic and needs only one
+extra read per block.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class ReplaySpec:
             )
 
     def run_of(self, block: Span) -> Span:
-        """Return the span of earlier records to replay with a block."""
+        """Return the offset range of earlier records to replay while training on the range `block`."""
         count = round((block.end - block.begin) * self.share / (1 - self.share))
         drawn = xxh3_64_intdigest(f"{block.partition}@{block.begin}".encode()) / 2**64
         begin = int(drawn * (block.begin - count + 1))
@@ -59,7 +59,7 @@ class ReplaySpec:
 
 
 def block_of(partition: str, offset: int) -> Span | None:
-    """Return a record's block, or None if too few records precede it."""
+    """Return the replay block (a range of offsets) that contains `offset`, or None early in the partition."""
     if offset < _FIRST_BLOCK:
         return None
     length = min(1 << (offset.bit_length() - 1), _LONGEST_BLOCK)
@@ -95,7 +95,7 @@ class _Replay:
         self._runs: dict[str, tuple[Span, Batch | None]] = {}
 
     def beside(self, span: Span) -> Iterator[Batch]:
-        """Yield the earlier examples to replay with a span, some for every _STRIDE records."""
+        """Yield the earlier examples to replay along with the records in an offset range."""
         at = span.begin // _STRIDE
         while at < span.end // _STRIDE:
             block = block_of(span.partition, at * _STRIDE)

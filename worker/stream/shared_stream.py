@@ -34,7 +34,7 @@ class _Link(Generic[T]):
 
 
 class SharedStream(Generic[T]):
-    """One iterator shared by a fixed number of followers, each in its own thread.
+    """An iterator shared by a fixed number of consumer threads (followers), each of which gets every item.
 
     spent_s: The CPU seconds spent producing items so far.
     """
@@ -49,8 +49,9 @@ class SharedStream(Generic[T]):
         at_work: int | None = None,
         processor_s: Callable[[], float],
     ) -> None:
-        """most_ahead, at_once: The fastest follower's maximum lead, and the items produced per call.
-        at_work, processor_s: How many followers may run at once (None for all), and a thread CPU clock.
+        """Share `items` among `followers` threads, of which at most `at_work` run at once (None for all).
+
+        most_ahead, at_once: The fastest follower's maximum lead, and the items produced at a time.
         """
         self._items = items
         self._most_ahead = max(most_ahead, at_once)
@@ -71,7 +72,7 @@ class SharedStream(Generic[T]):
 
     @property
     def is_over(self) -> bool:
-        """Whether all followers have left."""
+        """Whether all consumers have stopped reading."""
         return all(taken is None for taken in self._taken)
 
     def has_begun(self, follower: int) -> bool:
@@ -122,7 +123,6 @@ class SharedStream(Generic[T]):
         self._report()
 
     def _end_turn(self, follower: int) -> None:
-        """Release a follower's permit to run. Idempotent."""
         with self._moved:
             had_turn, self._has_turn[follower] = self._has_turn[follower], False
         if had_turn:
@@ -133,7 +133,7 @@ class SharedStream(Generic[T]):
             self._moved.notify_all()
 
     def _wait_for_next(self, link: _Link[T], taken: int, is_left: Callable[[], bool]) -> bool:
-        """Produce the next items, or wait until another follower has. Return False if this one has left."""
+        """Produce the next items, or wait for another consumer to do so. Return False if this one must stop."""
         while link.next is None:
             if is_left():
                 return False

@@ -21,10 +21,9 @@ if TYPE_CHECKING:
 
 
 def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
-    """Yield the batches without the rows and rejected records in `skips`. Spans do not change.
+    """Yield the batches without the records in the offset ranges `skips`.
 
-    The ranges may be in any order. A batch that loses all its records is still yielded, so that positions
-    advance past it.
+    A batch that loses all its records is still yielded, so that the stream offsets advance past it.
     """
     try:
         for records in stream:

@@ -1,4 +1,4 @@
-"""Find the slates of a stream, and the places at which it can be cut without splitting one (ADR 0077)."""
+"""Group a stream's records into slates, and find the batch boundaries that split no slate (ADR 0077)."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ logger = logging.getLogger(__name__)
 def with_slates(
     pieces: Iterator[MicroBatch | None], keys_of: SlateKeys
 ) -> Iterator[MicroBatch | None]:
-    """Yield the same records with their slates, in pieces that end between slates.
+    """Yield the same records with their slates identified, in chunks that do not split any slate.
 
-    The result does not depend on the sizes of the pieces. None means that a live stream has no more records for now.
-    It ends all slates, so that no record waits for later ones.
+    None in `pieces` means that a live stream is idle. It ends all open slates, so that no record is held
+    back.
     """
     held: MicroBatch | None = None
     complete = partial(_complete, keys_of=keys_of, on_split=cache(_warn_of_split))
@@ -57,7 +57,7 @@ def with_slates(
 
 
 def cuts_of(piece: MicroBatch) -> I64:
-    """Return the places at which a piece can be cut without splitting a slate, ascending. They include both of its ends."""
+    """Return the ascending stream positions, including both ends, that do not fall inside a slate."""
     places = np.arange(piece.begin, piece.end + 1)
     if piece.slates is None:
         return places
@@ -70,7 +70,7 @@ def cuts_of(piece: MicroBatch) -> I64:
 def _complete(
     held: MicroBatch, *, keys_of: SlateKeys, on_split: Callable[[], None], flush: bool
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
-    """Yield the records whose slates no later record can join, and return the others."""
+    """Yield the buffered records whose slates are complete, and return the remaining records."""
     known = held.end if flush else held.end - SLATE_REACH
     keys = keys_of(held.columns) if held.begin < known else np.empty(0, np.uint64)
     while held.begin < known:

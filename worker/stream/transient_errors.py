@@ -54,7 +54,7 @@ def read_with_retries(
     *,
     most_attempts: int | None = None,
 ) -> Iterator[EventChunk]:
-    """Yield a live partition's chunks from `begin`, and silent chunks during transient errors.
+    """Yield a live partition's chunks from offset `begin`, and empty chunks while retrying I/O errors.
 
     Raises SourceError for other errors, or after `most_attempts` failures at the same offset.
     """
