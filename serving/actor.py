@@ -1,4 +1,4 @@
-"""The Ray actor that runs a replica. The fleet places, starts and monitors it."""
+"""The Ray actor that runs a serving replica."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class ReplicaActor:
-    """A replica as a class for ray.remote. It needs a thread per method, because stay() blocks one.
+    """A serving replica, wrapped for ray.remote. The actor needs several threads, because stay() blocks.
 
     make: Creates the replica in the actor's process.
     """

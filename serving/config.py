@@ -53,8 +53,8 @@ class RecommendSettings:
 
     item: Text = key("Categorical feature whose IDs are the items to recommend.", "article")
     shortlist: int | None = key(
-        "Number of items retrieved by dot product and then ranked by the full model. At least twice "
-        "the requested number is used. If null, it is 500, or 2,000 with `statistics`.",
+        "Number of items retrieved by dot product and then ranked by the full model. It is raised to "
+        "twice the requested k if that is larger. If null, it is 500, or 2,000 with `statistics`.",
         1_000,
         ge=1,
         le=1_000_000,
@@ -92,8 +92,8 @@ class ServingConfig:
     tracing: TracingSection | None = None
 
     replicas: int = key(
-        "Number of inference servers, each with a full copy of the weights and its own port. With "
-        "`parts`, the number of servers per part.",
+        "Number of inference servers, each with a full copy of the weights and its own port. If "
+        "`parts` splits the model, this is the number of servers for each part.",
         2,
         ge=1,
         le=64,
@@ -127,8 +127,8 @@ class ServingConfig:
         default=IDLE_S,
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
-        "How often replicas receive a new model version, in wall-clock time. With more than 16 shards, "
-        "the interval is at least shards / 64 seconds.",
+        "How often replicas receive a new model version, in wall-clock time. A job with more than 16 "
+        "shards waits at least 1/64 second per shard.",
         "50ms",
         name="sync_interval",
         default=0.25,
@@ -150,9 +150,9 @@ class ServingConfig:
         default=10_000,
     )
     max_ids: int = key(
-        "Maximum number of feature IDs per request, over all candidates. A list in the context, or a "
-        "cross with it, counts once per candidate. Larger requests are rejected. A million IDs take "
-        "about 0.1 s and 35 MB.",
+        "Maximum number of feature IDs per request, over all candidates. The IDs of a list feature in "
+        "the context, and of crosses with it, count once per candidate. Larger requests are rejected. "
+        "A million IDs take about 0.1 s and 35 MB.",
         1_000_000,
         ge=1,
         le=1_000_000_000,
@@ -213,8 +213,8 @@ class ServingConfig:
         default=None,
     )
     modules: tuple[Text, ...] = key(
-        "PyTorch modules and text encoders that other jobs' models may run on these servers, in "
-        "addition to this job's own. They are looked up next to this job file.",
+        "PyTorch modules and text encoders that these servers may load for models trained by other "
+        "jobs, such as a challenger. The modules are imported from the directory of this job file.",
         ["next_ranker:Ranker"],
         default=(),
     )

@@ -46,11 +46,11 @@ class NotReadyError(ServingError):
 
 
 class PartAwayError(NotReadyError):
-    """No server that holds a required part of the model is reachable. Start one, or try another replica."""
+    """A request needs embeddings from other servers of a partitioned model, but none of them is reachable."""
 
 
 class PartBusyError(ServingError):
-    """The servers that hold a part of the model are overloaded. Reduce the load, or start more of them."""
+    """The servers that hold a partition of the model are overloaded. Reduce the load, or start more of them."""
 
     code = "RESOURCE_EXHAUSTED"
 

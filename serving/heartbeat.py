@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCounts:
-    """A replica's counters since it started. For staleness_by_shard_s, see Replica.staleness_by_shard."""
+    """A replica's counts of requests and applied model updates since it started, and its staleness by shard."""
 
     requests: RequestCounts = field(default_factory=RequestCounts)
     blocks_applied: int = 0
@@ -31,8 +31,8 @@ class ReplicaCounts:
 class ReplicaHeartbeat:
     """The state that a replica reports to the coordinator.
 
-    shards: The number of shards it follows. part: The part of the rows that it serves to peers at
-        rows_address, or None if it holds all. models: Its models' status. http_url: Empty without HTTP.
+    shards: The number of shards that it replicates. part: The partition of the embeddings that it serves to
+        peers at `rows_address`, or None if it holds all embeddings. http_url: Empty if HTTP is disabled.
     """
 
     replica: int
@@ -52,8 +52,8 @@ class ReplicaHeartbeat:
 class DesiredReplicaState:
     """The state that the coordinator wants a replica to be in.
 
-    publishing: If False, apply no further blocks, and serve `checkpoint` if one is given. stop: Shut down.
-    rows_at: The host:port addresses of each part's replicas. models: The models to serve (None: unchanged).
+    publishing: If False, stop applying model updates, and serve `checkpoint` if given. stop: Shut down.
+    rows_at: Replica addresses by model partition. models: The models to serve, or None for no change.
     """
 
     routing_table: RoutingTable
@@ -65,7 +65,7 @@ class DesiredReplicaState:
 
 
 def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
-    """Return the addresses of the replicas that serve each part, by part number."""
+    """Return the addresses of the replicas that serve each model partition, by partition number."""
     found: dict[int, list[str]] = {}
     for one in heartbeats:
         if one.part is not None and one.rows_address:
@@ -76,7 +76,7 @@ def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
 class ReplicaCoordination(Protocol):
     """The coordinator's interface for replicas.
 
-    Raises JobBusyError while it is unreachable, in which case the replica keeps its last desired state.
+    Calls raise JobBusyError if the coordinator is unreachable. The replica then keeps its last desired state.
     """
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:

@@ -28,7 +28,7 @@ _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
 class ServedFeatures(NamedTuple):
-    """A request's batch with the statistics, histories and attributes that the model saw filled in."""
+    """A request's features as the model saw them, including statistics, histories and attributes."""
 
     spec: FeatureSpec
     batch: Batch
@@ -39,7 +39,7 @@ class ServedFeatures(NamedTuple):
         return self.batch.dense.nbytes + sum(one.fids.nbytes for one in self.batch.columns.values())
 
     def columns(self) -> dict[str, Any]:
-        """Return the FeatureSpec.logged columns, for the impression log."""
+        """Return the feature values that the server filled in, as columns for the impression log."""
         return {n: c for one in self.spec.enrichers for n, c in one.logged(self.batch).items()}
 
 
@@ -47,13 +47,13 @@ class ServedFeatures(NamedTuple):
 class Prediction:
     """The predictions for the n candidates of a request.
 
-    probabilities: float32[n] in request order, or expected values for a regression loss. The caller owns it.
-    loss: The loss's name in a job file. heads: Predictions by label; `probabilities` is the first label's.
+    probabilities: float32[n] in request order. With a regression loss, these are expected values.
+    loss: The name of the model's loss. heads: Predictions by label; `probabilities` is for the first label.
     staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
     unknown_fids: The number of distinct feature IDs without an embedding, by table.
     request_id: The ID to use in feedback, or "" if the server gave none. model: The model that responded.
     slate: The candidates to show, if the request explores. deviations: float32[n], the standard deviations of
-        the log odds, if available. known: The stateful features used (server side only).
+        the log odds, if available. known: The features that the server filled in; None in a client.
     """
 
     probabilities: F32
@@ -106,8 +106,8 @@ class ExplainedPrediction:
 class ResponseWriter:
     """A thread-safe serializer of one model's predictions to PredictResponse bytes.
 
-    Concatenated protobuf messages merge, so it copies the probabilities from memory, caches the version
-    fields, and encodes the rest by hand. Building a message would take a fifth of a small request's time.
+    It encodes most fields by hand and caches the model version, because building a protobuf message would
+    take a fifth of a small request's time. Protobuf merges the concatenated pieces when it parses them.
     """
 
     def __init__(self) -> None:
@@ -195,7 +195,7 @@ def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
 
 
 def prediction_of(response: pb.PredictResponse) -> Prediction:
-    """Convert a PredictResponse to a Prediction. Seal times are not sent, so each sealed_us is 0."""
+    """Convert a PredictResponse to a Prediction. Responses omit ShardVersion.sealed_us, so it is set to 0."""
     count = len(response.probabilities)
     return Prediction(
         probabilities=np.fromiter(response.probabilities, dtype=np.float32, count=count),
@@ -237,7 +237,7 @@ def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.Expla
 
 
 def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
-    """Convert an ExplainResponse to an ExplainedPrediction. Each sealed_us is 0."""
+    """Convert an ExplainResponse to an ExplainedPrediction. ShardVersion.sealed_us is set to 0."""
     return ExplainedPrediction(
         probability=response.probability,
         explanation=Explanation(

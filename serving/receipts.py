@@ -1,7 +1,7 @@
-"""Receipts, by which a client reports the responses it used, so only those become impressions (ADR 0073).
+"""Receipts: clients report which responses they used, and servers log only those as impressions (ADR 0073).
 
-A server cannot know this by itself: its response may arrive after the client's deadline, or after another
-server's.
+A server cannot tell by itself whether its response was used. The response may arrive after the client's
+deadline, or after another server's response to a hedged request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _MOST_REMEMBERED = 100_000
 
 
 class AwaitedReceipts(Generic[_Held]):
-    """The responses that wait for their receipts, oldest first. Not thread-safe."""
+    """Responses whose impressions are not logged until the client confirms their use. Not thread-safe."""
 
     def __init__(self) -> None:
         self._held: OrderedDict[str, tuple[float, _Held]] = OrderedDict()
@@ -31,9 +31,10 @@ class AwaitedReceipts(Generic[_Held]):
         return len(self._held)
 
     def hold(self, receipt: str, response: _Held, now_s: float) -> list[_Held]:
-        """Hold a response until its receipt arrives, and return the responses that are now known to be unused.
+        """Keep a response until the client reports whether it was used. Return any responses to discard.
 
-        These are the response itself if its receipt came first, or an earlier one to a call that a proxy has repeated.
+        The new response is returned if the client already reported it as unused. If a proxy repeated the
+        request, the earlier response is returned.
         """
         if receipt in self._unused:
             return [response]
@@ -42,7 +43,7 @@ class AwaitedReceipts(Generic[_Held]):
         return earlier
 
     def take(self, receipt: str, *, used: bool) -> list[_Held]:
-        """Record a receipt, and return its response if that is held."""
+        """Record the client's report on a response, and remove and return the response if it is pending."""
         if receipt in self._held:
             return [self._held.pop(receipt)[1]]
         if not used and len(receipt) <= LONGEST_RECEIPT:
@@ -52,9 +53,9 @@ class AwaitedReceipts(Generic[_Held]):
         return []
 
     def is_overdue(self, now_s: float) -> bool:
-        """Return whether the oldest response has waited for RECEIPT_TIMEOUT_S."""
+        """Return whether the oldest response has waited RECEIPT_TIMEOUT_S for the client to confirm its use."""
         return bool(self._held) and next(iter(self._held.values()))[0] <= now_s
 
     def take_oldest(self) -> _Held:
-        """Stop waiting for the oldest response's receipt, and return the response."""
+        """Remove and return the oldest response that the client has not confirmed."""
         return self._held.popitem(last=False)[1][1]

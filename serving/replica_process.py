@@ -1,4 +1,4 @@
-"""The replica process, which serves clients, follows the shard leaders and obeys the coordinator."""
+"""The replica process, which serves predictions, receives model updates and reports to the coordinator."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bou
 class ReplicaProcess:
     """One serving replica: its server, its weights, and the replication that keeps them current.
 
-    It sends a heartbeat every beat_s and gets the desired state in reply. If the coordinator is unreachable,
-    it keeps the last desired state. If no leader is reachable, it serves the weights it has. It reports
-    SERVING from when the model is complete until it is told to stop.
+    The replica sends a heartbeat every `beat_s` seconds and gets its desired state in reply. If the
+    coordinator or the shards are unreachable, it keeps serving the weights it has. Health checks report
+    SERVING from when the model is loaded until the replica is told to stop.
     """
 
     def __init__(
@@ -83,12 +83,12 @@ class ReplicaProcess:
     ) -> None:
         """Create replica `number` for a job with `shards` shards.
 
-        specs: Returns the shard specs for any shard count. connect: Opens a connection to a leader.
-        store: Tried before the leaders for base snapshots. node, node_ip: This machine, as others see it.
-        checkpoints: The source of the model served while updates are held; if None, it stays unchanged.
-        notice_s: How long to keep serving after NOT_SERVING. any_port: Use a free port if ours is taken.
-        part: The part of the rows to hold (default: all). It requires `access`; see PartExchange.
-        name: The model's name in requests. impressions: See PredictServer.
+        specs: Returns the shard specs for any shard count. connect: Opens a connection to a shard leader.
+        store: The preferred source of base snapshots. node, node_ip: This machine's name and IP address.
+        checkpoints: The store from which to load a checkpoint while model updates are paused, if any.
+        notice_s: How long to keep serving after NOT_SERVING. any_port: Fall back to a free port.
+        part: The partition of the embeddings to hold (default: all). It requires the credentials `access`.
+        name: The model's name in requests. impressions: Where to log the items shown.
         """
         first = specs(shards)
         buckets = None if part is None else part.buckets
@@ -169,12 +169,12 @@ class ReplicaProcess:
 
     @property
     def awaits_live(self) -> bool:
-        """Whether another job's live model is still loading; see ModelSet."""
+        """Whether the model that should get the main traffic comes from another job and is still loading."""
         return self._models is not None and self._models.awaits_live
 
     @property
     def is_answering(self) -> bool:
-        """Whether the replica is listening, ready and not withdrawn."""
+        """Whether the replica is listening, has loaded its model and is not shutting down."""
         return self._is_listening and self.replica.ready and not self._is_withdrawn
 
     @property
@@ -190,7 +190,7 @@ class ReplicaProcess:
         self._begin(server)
 
     def start_without_listening(self) -> None:
-        """Start like start(), but leave the shared port's connections to others until listen()."""
+        """Start heartbeats and replication, but accept no connections until listen() is called."""
         self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
 
     def start_when_ready(self) -> None:
@@ -200,7 +200,7 @@ class ReplicaProcess:
         self.replica.when_ready(thread.start)
 
     def listen(self) -> None:
-        """Start listening after start_without_listening(), once weights are loaded. No-op if listening or withdrawn.
+        """Warm up and accept connections, unless already listening or shutting down. Weights must be loaded.
 
         Raises ServerStartError, or the errors of Predictor.predict().
         """
@@ -213,7 +213,7 @@ class ReplicaProcess:
         self.nudge()
 
     def stay_behind(self) -> None:
-        """Detach from a finished run: stop heartbeats and updates, but keep serving until stop()."""
+        """Stop heartbeats and model updates after training has ended, but keep serving until stop()."""
         self.is_behind = True
         self.replication.stop()
 

@@ -70,7 +70,7 @@ def packed_request(
 
 
 def scalar_column(column: pb.Column, values: list[Any]) -> bool:
-    """Fill a column if the values are all strings, all booleans or all exact numbers; else return False."""
+    """Fill a protobuf column with values of one scalar type. Return False if the types are incompatible."""
     types = set(map(type, values))
     try:
         if len(types) == 1 and (field := _FIELDS.get(type(values[0]))) is not None:
@@ -163,10 +163,10 @@ def _naming(feature: str, candidate: int | None) -> Iterator[None]:
 
 
 def _plain(values: list[Any]) -> tuple[str, list[Any]]:
-    """Return the message type for some values, and the values converted to it.
+    """Choose a protobuf value type for a list of values, and return its name and the converted values.
 
-    Mixed and unsupported types are sent as canonical strings, which mean the same to the server.
-    Raises TypeError or UnicodeError.
+    Mixed and unsupported types are sent as canonical strings, which mean the same to the server. Raises
+    TypeError or UnicodeError.
     """
     types = set(map(type, values))
     if types <= {str}:

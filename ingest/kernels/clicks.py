@@ -31,7 +31,7 @@ MAX_LISTED = 3
 
 @inlined
 def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
-    """Return the ID that holds a popularity slot at a given time. Slots change IDs gradually."""
+    """Return the ID that has a given popularity rank at a given time. New IDs replace old ones gradually."""
     generation = age + uniform(mixed(mixed(seed, salt), slot))
     whole = np.int64(generation)
     faded = (generation - whole - (1.0 - _FADE)) / _FADE
@@ -42,7 +42,7 @@ def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> 
 
 @inlined
 def _level(bits: np.uint64, n: Whole) -> np.int64:
-    """Draw one of n levels, with lower levels more frequent."""
+    """Draw a category in [0, n), where lower numbers are more frequent."""
     u = uniform(bits)
     return np.int64(u * u * n)
 
@@ -178,7 +178,7 @@ def make_wide_clicks(
     truth: F64,
     malformed: Bool,
 ) -> None:
-    """Generate the n = len(clicks) many-field synthetic records first, first + stride, ... in place.
+    """Generate n = len(clicks) synthetic click records with many fields, numbered first, first + stride, ...
 
     cardinalities: float64[c], IDs per field. categories: int64[c, n]. numbers: float32[d, n], long-tailed
         integers. truth: float64[n]. malformed: bool[n]. scale: The standard deviation of the logit.

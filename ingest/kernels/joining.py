@@ -1,6 +1,6 @@
-"""Joiner kernels: an index of 128-bit join keys, per-impression action lists, and deadline tracking.
+"""Kernels that join impressions with user actions: a key index, lists of actions, and deadline tracking.
 
-An entry is a join key seen in an impression, an action or both. Entries are numbered in arrival order.
+An entry is a 128-bit join key seen in an impression, an action or both. Entries are numbered by arrival.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FIRST, LAST, LARGEST = 0, 1, 2
 @called_with(matrices="keys")
 @kernel
 def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
-    """Write each key's entry to `out` (int32[n]), adding entries for new keys. Return the new entry count.
+    """Look up or add each join key, write its entry number to `out` (int32[n]), and return the entry count.
 
     slots: int32[2^k], a hash table that never fills up; -1 means empty. low, high: The two halves of each
         entry's key, with space for all new keys. keys: uint64[n, 2].
@@ -47,7 +47,7 @@ def entries_of(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) 
 
 @kernel
 def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
-    """Prepend actions [begin, end) to the linked lists of their entries.
+    """Prepend the user actions [begin, end) to the linked lists of their join entries (one per join key).
 
     heads: Each entry's newest action, or -1. following: Each action's next older action, or -1.
     owners: Each action's entry.
@@ -59,7 +59,7 @@ def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
 
 @kernel
 def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
-    """Set the entries' due times to `times_us` (int64[n]), and update each block's lower bound."""
+    """Set the deadlines of join entries to `times_us`, and update the earliest deadline of each group."""
     for i in range(entries.shape[0]):
         entry = np.int64(entries[i])
         due_us[entry] = times_us[i]
@@ -69,9 +69,9 @@ def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
 
 @kernel
 def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) -> np.int64:
-    """Write the entries that are due by `until_us` to `out` in ascending order, and clear their due times.
+    """Write the join entries whose deadline is at most `until_us` to `out`, and clear those deadlines.
 
-    Returns the number of entries written, which is at most len(out).
+    The entries are in ascending order. Returns the number written, which is at most len(out).
     """
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
@@ -92,7 +92,7 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
 
 @kernel
 def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64:
-    """Count the entries that are due by `until_us`."""
+    """Count the join entries whose deadline is at or before `until_us`."""
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
         if bounds_us[block] <= until_us:
@@ -104,7 +104,7 @@ def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64
 
 @kernel
 def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
-    """Count the actions of the given entries."""
+    """Count the user actions, such as clicks, that are stored for the given join entries."""
     n = np.int64(0)
     for i in range(entries.shape[0]):
         action = heads[entries[i]]
@@ -116,7 +116,7 @@ def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
 
 @inlined
 def _is_repeat(action: Int, following: I32, labels: U8, values: F64, times_us: I64) -> bool:
-    """Return whether the same action came before."""
+    """Return whether an earlier action of the same impression has the same time, label and value."""
     older = following[action]
     while older >= 0:
         is_same = times_us[older] == times_us[action] and values[older] == values[action]

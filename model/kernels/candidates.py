@@ -18,7 +18,7 @@ _ZERO = np.float32(0)
 
 @kernel
 def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
-    """Add each candidate's linear weights to its logit. Rows have width 1; see add_pairs() for `places`."""
+    """Add each candidate's linear weights to its logit. `places` indexes `rows` as in add_pairs()."""
     n = logits.shape[0]
     base = _ZERO
     for f in range(shared):
@@ -32,7 +32,7 @@ def add_weights(rows: F32, places: I64, shared: Int, logits: F32) -> None:
 
 @brief_kernel
 def add_weights_of_few(rows: F32, places: I64, shared: Int, logits: F32) -> None:
-    """Run add_weights() without releasing the GIL, for at most BRIEF row indices."""
+    """Run add_weights() without releasing the GIL, which is faster for small inputs."""
     add_weights(rows, places, shared, logits)
 
 
@@ -51,9 +51,9 @@ def add_pairs(
 ) -> None:
     """Add each candidate's linear and pairwise terms to its logit, and copy its embeddings to `x`.
 
-    rows: float32[u, 1 + dim]. places: int64[shared + others * n], the row of each shared field, then the rows
-        of the n candidates, field by field. Scratch: own, float32[u]; sums, float32[2 * dim]. x_shared
-        (float32[shared * dim]) and x (float32[n, width]) get the embeddings in that order, unless width is 0.
+    rows: float32[u, 1 + dim]. places: int64[shared + others * n], the rows of the shared fields, then the
+        candidates' rows by field. Scratch: own, float32[u]; sums, float32[2 * dim]. If width > 0, x_shared
+        (float32[shared * dim]) gets the shared embeddings, and x (float32[n, width]) the candidates'.
     """
     n = logits.shape[0]
     if n == 0:
@@ -96,5 +96,5 @@ def add_pairs_of_few(
     x: F32,
     width: Int,
 ) -> None:
-    """Run add_pairs() without releasing the GIL, for at most BRIEF row indices."""
+    """Run add_pairs() without releasing the GIL, which is faster for small inputs."""
     add_pairs(rows, dim, places, shared, own, sums, logits, x_shared, x, width)

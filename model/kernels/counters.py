@@ -42,9 +42,9 @@ _PRIOR = 10.0
 
 @kernel
 def slate_offsets(groups: U64, event_ts_us: I64, slates: I64, ticks: I64) -> Int:
-    """Write the slate offsets to `slates` (int64[n + 1]), and return how many offsets were written.
+    """Write the start of each slate and the end of the last to `slates`, and return the number written.
 
-    groups: uint64[n], equal within a slate. ticks: int64[n], set to the tick of each event.
+    groups: uint64[n], equal within a slate. ticks: int64[n], set to each event's 2-second time bucket.
     """
     n, count = len(groups), 0
     for i in range(n):
@@ -73,11 +73,11 @@ def acted_on_last(
     lasts: I64,
     out: I64,
 ) -> None:
-    """Set out[i] (int64[n]) to the item that example i's ID last acted on before its slate, or 0 if none.
+    """Set out[i] to the last item that example i's ID (such as a user) acted on before its slate, or to 0.
 
-    places: int64[n], the row of that ID. slates: int64[p + 1], slate offsets. items: int64[n], 48 bits of each
-        item shown. rows: uint32[u * width]. longest: The longest window in ticks. orders: int64[n], see
-        ps.event_order. marks, times, last_orders, lasts: int64[u], scratch.
+    places: int64[n], the counter row of that ID. slates: int64[p + 1], slate offsets. items: int64[n], 48
+        bits of each item shown. rows: uint32[u * width]. longest: The longest window in 2-second ticks.
+        orders: int64[n], tie-breakers for equal times. marks, times, last_orders, lasts: int64[u], scratch.
     """
     for row in range(len(marks)):
         marks[row] = mark_of(rows, row * layout.width, layout)
@@ -98,7 +98,7 @@ def acted_on_last(
 
 @inlined
 def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
-    """Return the fractions of a row's newest and previous panes that lie in the window ending at `tick`."""
+    """Return the weights of a row's two most recent time buckets in the sliding window ending at `tick`."""
     last = np.int64(load(rows, at + LAST))
     now = max(tick, last) - 1
     into = np.int64(np.uint32(now) % np.uint32(pane))
@@ -115,7 +115,7 @@ def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
 def _window(
     rows: U32, at: Int, tick: Int, window: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
-    """Return the count of an outcome in the window that ends at `tick`."""
+    """Return how often an outcome, such as a click, occurred in the sliding window ending at time `tick`."""
     newest, before = _shares(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + outcome)
     return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
@@ -123,13 +123,13 @@ def _window(
 
 @inlined
 def _two_parts(rows: U32, i: Int) -> Int:
-    """Read a non-negative integer that is stored in two words."""
+    """Read a non-negative integer that is split across the 32-bit words rows[i] and rows[i + 2]."""
     return np.int64(load(rows, i + 2)) << PART_BITS | np.int64(load(rows, i))
 
 
 @inlined
 def _sum(rows: U32, i: Int) -> float:
-    """Read the fixed-point sum whose parts start at word `i`."""
+    """Decode the signed fixed-point sum that is stored in four words from rows[i] on."""
     low, high = _two_parts(rows, i), _two_parts(rows, i + 4)
     half, unit = 2.0 ** (2 * PART_BITS), 2.0**-FRACTION_BITS
     if high >> (2 * PART_BITS - 1) == 0:
@@ -143,7 +143,7 @@ def _sum(rows: U32, i: Int) -> float:
 def _numbers(
     rows: U32, at: Int, tick: Int, window: Int, column: Int, layout: CounterLayout, panes: I64
 ) -> tuple[float, float]:
-    """Return the count and the sum of a column's values in the window that ends at `tick`."""
+    """Return the count and sum of a numeric column's values in the sliding window ending at time `tick`."""
     newest, before = _shares(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
     many = newest * float(_two_parts(rows, i)) + before * float(_two_parts(rows, i + 1))
@@ -165,7 +165,7 @@ def _longest_not_full(rows: U32, at: Int, layout: CounterLayout) -> Int:
 
 @inlined
 def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
-    """Return the tick at which an ID was first seen within the retained panes, or 0 if it was not."""
+    """Return the earliest time, in 2-second ticks, at which a counter row still records its ID, or 0."""
     last, first = np.int64(load(rows, at + LAST)), np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
     if behind > 1:
@@ -176,7 +176,7 @@ def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
 
 @inlined
 def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
-    """Return the tick of an outcome's last occurrence within the retained panes, or 0 if there is none."""
+    """Return the time of an outcome's last occurrence in 2-second ticks, or 0 if it is unknown or too old."""
     before = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
     return before if panes_behind(now, before, longest) <= 1 else np.int64(0)
@@ -184,7 +184,7 @@ def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
 
 @inlined
 def _since(tick: Int, before: Int) -> float:
-    """Return 1 plus the seconds from tick `before` to `tick`, at most NEVER_S."""
+    """Return 1 plus the seconds between two times that are given in 2-second ticks, capped at NEVER_S."""
     if before == 0:
         return NEVER_S
     return min(1.0 + float(max(tick - before, 0) * TICK_S), NEVER_S)
@@ -202,8 +202,8 @@ def _measured(
     layout: CounterLayout,
     panes: I64,
 ) -> float:
-    """Compute one statistic of one ID. All kinds except MEAN are positive. For MEAN, `outcome` is
-    layout.outcomes plus the column index. `usual` is the global rate or mean, or NaN if there are no values.
+    """Compute one statistic of one ID from its counter row. All kinds except MEAN are positive. For MEAN,
+    `outcome` is layout.outcomes plus the column index. `usual` is the global rate or mean, or NaN if unknown.
     """
     longest = panes[layout.windows - 1]
     if kind == MEAN:
@@ -372,7 +372,7 @@ def inputs_of_few(
     ordered: F32,
     out: F32,
 ) -> None:
-    """Run measure() and within_slates() for one request's slate, writing to the last columns of `out`."""
+    """Compute the statistics of one request's candidates, and write them to the last columns of `out`."""
     n = places.shape[1]
     _measure_slate(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
     within_slate(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

@@ -22,7 +22,7 @@ _ZERO = np.float32(0)
 def add_scaled(
     target: F32, target_at: Int, scale: np.float32, source: F32, source_at: Int, n: Int
 ) -> None:
-    """target[target_at:+n] += scale * source[source_at:+n]."""
+    """Add `scale` times n floats from source[source_at:] to target[target_at:] in place."""
     done = np.int64(0)
     while done + 16 <= n:
         add_16_floats(target, target_at + done, scale, source, source_at + done)
@@ -37,7 +37,7 @@ def add_scaled(
 def gather(
     rows: F32, width: Int, lead: Int, inverse: I64, columns: I64, linear: F32, out: F32
 ) -> None:
-    """Add each example's linear weights to linear[i], and copy field f's embedding to out[i, columns[f]:].
+    """Gather each example's embeddings into `out` at the offsets `columns`, and add its weights to `linear`.
 
     rows: float32[u, width]. inverse: int64[fields, n]. linear: float32[n]. out: float32[n, D].
     """
@@ -96,9 +96,9 @@ def gather_pooled(
     linear: F32,
     out: F32,
 ) -> None:
-    """Like gather(), but sum or average the offsets[i + 1] - offsets[i] rows of example i.
+    """Gather the embeddings of a multi-valued feature, and sum or average them per example into `out`.
 
-    inverse: int64[m]. offsets: int64[n + 1].
+    inverse: int64[m], the row of each value. offsets: int64[n + 1], the start of each example's values.
     """
     n, dim = linear.shape[0], width - lead
     if n == 0:

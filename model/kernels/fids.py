@@ -1,4 +1,4 @@
-"""Kernels that compute feature IDs (fids) from integers, strings and pairs of fids."""
+"""Kernels that compute feature IDs (fids) from integers, strings and feature crosses."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def integer_identity(word: np.uint64) -> np.uint64:
 @called_with(read_only="words")
 @kernel
 def fids_of_words(words: U64, prefix: np.uint64, out: U64) -> None:
-    """out[i] = prefix | identity of the integer words[i] (two's complement). All uint64[n]."""
+    """Compute the feature ID of each integer in `words` as `prefix` plus 48 bits. Arrays are uint64[n]."""
     seen = np.uint64(0)
     for i in range(len(words)):
         seen |= load(words, i)
@@ -63,7 +63,7 @@ def _is_zero_fraction(text: U8, at: int, end: int) -> bool:
 
 @inlined
 def _means(identity: np.uint64, aliases: U64) -> np.uint64:
-    """Return the identity that an alias maps to, or `identity` itself if it is not an alias."""
+    """Look up a string hash in the alias table, and return its replacement, or the hash itself if absent."""
     at = np.int64(identity & np.uint64(ALIAS_SLOTS - 1))
     while aliases[2 * at] != np.uint64(0):
         if aliases[2 * at] == identity:
@@ -76,7 +76,7 @@ def _means(identity: np.uint64, aliases: U64) -> np.uint64:
 def fid_of_text(
     text: U8, begin: int, end: int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
-    """Return the feature ID of text[begin:end], and whether it needs the slow path (see fids_of_texts)."""
+    """Return the feature ID of text[begin:end], and whether Python code must compute it instead."""
     if begin == end:
         return missing, False
     negative = text[begin] == MINUS
@@ -109,12 +109,12 @@ def fids_of_texts(
     out: U64,
     other: Bool,
 ) -> int:
-    """Compute the feature IDs of strings, flag those that need the slow path, and return how many do.
+    """Compute the feature IDs of strings. Flag the strings that Python must handle, and return their count.
 
-    starts: int32[n + 1], offsets into text (uint8[m]). missing: The fid of the empty string. aliases: An open
-        hash table of ALIAS_SLOTS (identity, replacement) pairs; 0 ends a chain. out: uint64[n], set where
-        other (bool[n]) is False. The slow path takes strings over LONGEST bytes, possible floats with an
-        exponent, and integers over 64 bits that have a fractional part.
+    starts: int32[n + 1], offsets into text (uint8[m]). missing: The feature ID of the empty string. aliases:
+        A hash table of ALIAS_SLOTS (hash, replacement) pairs; 0 is empty. out: uint64[n], set where other
+        (bool[n]) is False. Flagged are strings over LONGEST bytes, possible floats with an exponent, and
+        integers over 64 bits that have a fractional part.
     """
     others = 0
     for i in range(len(out)):
@@ -141,7 +141,7 @@ def _has_exponent(text: U8, begin: int, end: int) -> bool:
 
 @kernel
 def cross_fids(left: U64, right: U64, prefix: np.uint64, out: U64) -> None:
-    """out[i] = prefix | 48 hashed bits of the ordered pair (left[i], right[i]). All uint64[n]."""
+    """Hash each ordered pair (left[i], right[i]) to the ID of a feature cross. All arrays are uint64[n]."""
     for i in range(len(left)):
         word = xxh3_of_word(left[i]) * _PAIR ^ right[i]
         out[i] = prefix | (xxh3_of_word(word) & _IDENTITY_MASK)

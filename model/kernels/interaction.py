@@ -27,7 +27,7 @@ _ONE = np.float32(1)
 def gather_pairs(
     rows: F32, dim: Int, inverse: I64, columns: I64, own: F32, logits: F32, sums: F32, x: F32
 ) -> None:
-    """Add each example's embeddings to `sums` and their per-row terms to `logits`, and copy them to `x`.
+    """Accumulate the factorization machine's `sums` and per-feature logit terms, and copy embeddings to `x`.
 
     rows: float32[u, 1 + dim]. inverse: int64[fields, n]. own: float32[u], scratch. logits: float32[n]. sums:
         float32[n, dim].
@@ -53,7 +53,7 @@ def gather_pairs(
 
 @kernel
 def add_pooled(x: F32, column: Int, dim: Int, logits: F32, sums: F32) -> None:
-    """Do the work of gather_pairs() for a field whose pooled embeddings are already in `x`."""
+    """Add a multi-valued field's pooled embeddings in `x` to the factorization machine's sums and logits."""
     n = logits.shape[0]
     for i in range(n):
         at = i * (x.shape[0] // n) + column
@@ -63,7 +63,7 @@ def add_pooled(x: F32, column: Int, dim: Int, logits: F32, sums: F32) -> None:
 
 @kernel
 def add_squares(sums: F32, dim: Int, logits: F32) -> None:
-    """logits[i] += |sums[i]|^2 / 2, which ends the forward pass."""
+    """Finish the factorization machine's forward pass: logits[i] += |sums[i]|^2 / 2."""
     for i in range(logits.shape[0]):
         store(logits, i, load(logits, i) + _HALF * sum_of_squares(sums, i * dim, dim))
 
@@ -72,7 +72,7 @@ def add_squares(sums: F32, dim: Int, logits: F32) -> None:
 def _add_sum(
     target: F32, at: Int, scale: np.float32, a: F32, a_at: Int, b: F32, b_at: Int, n: Int
 ) -> None:
-    """target[at:+n] += scale * a[a_at:+n] + b[b_at:+n]."""
+    """Add scale * a + b to `target` in place, for n floats from the given offsets."""
     done = np.int64(0)
     while done + 16 <= n:
         add_two_of_16_floats(target, at + done, scale, a, a_at + done, b, b_at + done)
@@ -122,7 +122,7 @@ def scatter_pairs(
 def pooled_gradient(
     dlogits: F32, pulls: F32, x: F32, column: Int, dim: Int, share: np.float32, dx: F32
 ) -> None:
-    """Backpropagate through add_pooled(): dx[i] += share * (pulls[i] - dlogits[i] * x[i]) in its columns."""
+    """Backpropagate through add_pooled(), adding `share` times the pooled embeddings' gradient to `dx`."""
     n = dlogits.shape[0]
     for i in range(n):
         at = i * (x.shape[0] // n) + column

@@ -13,7 +13,7 @@ _WORD_BYTES = 8
 
 @kernel
 def interleave(addresses: I64, n: Int, out: U64) -> None:
-    """out[i * k + c] = columns[c][i]; addresses: int64[k], of k columns of uint64[n]."""
+    """Interleave k uint64[n] columns, given by their memory addresses: out[i * k + c] = columns[c][i]."""
     k = addresses.shape[0]
     for begin in range(0, n, _BLOCK):
         end = min(n, begin + _BLOCK)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 @called_with(matrices="h")
 @kernel
 def bias_relu(h: F32, bias: F32) -> None:
-    """h = max(h + bias, 0) in place. h: float32[n, k], bias: float32[k]."""
+    """Add `bias` (float32[k]) to `h` (float32[n, k]) and apply ReLU, in place."""
     for i in range(h.shape[0]):
         for j in range(h.shape[1]):
             h[i, j] = max(h[i, j] + bias[j], np.float32(0))
@@ -24,7 +24,7 @@ def bias_relu(h: F32, bias: F32) -> None:
 @called_with(matrices="h dh")
 @kernel
 def relu_gradient(h: F32, dh: F32, dbias: F32) -> None:
-    """dh = 0 where the output h is 0, in place; dbias (float32[k]) = the column sums of dh."""
+    """Backpropagate through bias_relu(): zero `dh` where `h` is 0, and write its column sums to `dbias`."""
     for j in range(h.shape[1]):
         dbias[j] = np.float32(0)
     for i in range(h.shape[0]):
@@ -37,7 +37,7 @@ def relu_gradient(h: F32, dh: F32, dbias: F32) -> None:
 @called_with(matrices="x0 x z out")
 @kernel
 def cross(x0: F32, x: F32, z: F32, bias: F32, out: F32) -> None:
-    """One DCN-v2 cross layer: z += bias in place, out = x0 * z + x. All float32[n, D]."""
+    """Finish a DCN-v2 cross layer: z += bias in place, then out = x0 * z + x. Matrices are float32[n, D]."""
     for i in range(x0.shape[0]):
         for j in range(x0.shape[1]):
             z[i, j] += bias[j]

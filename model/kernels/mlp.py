@@ -22,7 +22,7 @@ _NO_FLOOR = np.float32(-np.inf)
 
 @inlined
 def _product(a: F32, a_at: Int, b: F32, b_at: Int, n: Int) -> np.float32:
-    """The sum of a[a_at + i] * b[b_at + i]; n is a multiple of 8."""
+    """Return the dot product of n floats from a[a_at:] and b[b_at:]. n must be a multiple of 8."""
     s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = _ZERO
     for i in range(0, n, 8):
         s0 += load(a, a_at + i) * load(b, b_at + i)
@@ -50,7 +50,7 @@ def _add_some(
     h: F32,
     logits: F32,
 ) -> None:
-    """Run add_mlp() on examples begin to end of m. `base` is the first layer's bias plus its shared part."""
+    """Add the MLP output of examples [begin, end) to `logits`. `base` is the first layer's shared input sum."""
     size, depth, at = end - begin, x.shape[0] // m, np.int64(0)
     identity = given + depth
     for p in range(0, widths[1], COLUMNS):
@@ -112,13 +112,14 @@ def add_mlp(
     h: F32,
     logits: F32,
 ) -> None:
-    """logits[i] += out . relu(... relu([shared | x[i]] @ W0 + b0) ...).
+    """Run the MLP on [shared | x[i]] for each candidate i, and add its output to logits[i].
 
-    shared: float32[S]. x: float32[m, E], where m is len(logits) rounded up to a multiple of ROWS; padding is
-        ignored. lines: int64[S + E + max(widths)], the row of W0 for each input, followed by 0, 1, 2, ...
-        widths: int64[layers + 1], the input width and the layer widths (multiples of COLUMNS). packed: Each
-        layer's weights in panels of 16 columns and its biases, then `out`, as wide as the last layer.
-        Scratch: base, float32[widths[1]]; h, float32[2 * min(m, AT_ONCE) * max(widths[1:])].
+    shared: float32[S], the inputs that all candidates have in common.
+    x: float32[m, E], where m is len(logits) rounded up to a multiple of ROWS. Padding is ignored.
+    lines: int64[S + E + max(widths)], each input's row in the first weight matrix, followed by 0, 1, 2, ...
+    widths: int64[layers + 1], the input width and the layer widths (multiples of COLUMNS).
+    packed: Each layer's weights in panels of 16 columns and its biases, then the output weights.
+    Scratch: base, float32[widths[1]]; h, float32[2 * min(m, AT_ONCE) * max(widths[1:])].
     """
     n, given = logits.shape[0], shared.shape[0]
     if n == 0:

@@ -1,4 +1,4 @@
-"""Kernels that parse integers, and decimals that one division converts exactly, from strings."""
+"""Kernels that parse integers and short decimal numbers from strings, with correct rounding."""
 
 from __future__ import annotations
 

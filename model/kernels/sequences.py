@@ -25,11 +25,11 @@ def look_up_and_record(
     out: U64,
     offsets: I64,
 ) -> None:
-    """Look up each example's latest entries from before its slate, then record the slate's own events.
+    """Look up each example's history as it was before its slate, then append the slate's own events.
 
     Example i gets up to `most` values, latest first, in out[offsets[i]:offsets[i + 1]] (uint64[n * most]).
-    `places` (int64[n]) holds each example's row or -1, and `slates` (int64[p + 1]) the slate offsets. Examples
-    flagged in `happened` add an entry of ticks, orders (ps.event_order) and bits (int64[n] each) to both
+    `places` (int64[n]) holds each example's row or -1, and `slates` (int64[p + 1]) the slate offsets. Each
+    example flagged in `happened` adds its time (`ticks`), sort key (`orders`) and value (`bits`) to both
     `rows` and `recorded` (uint32[u * width] each).
     """
     found = 0

@@ -1,4 +1,4 @@
-"""Kernels that sum a layer's per-row outputs by example, and compute the gradient of that sum.
+"""Kernels that sum the dense-layer outputs of each example's embeddings, and the gradient of that sum.
 
 All arrays are flat and contiguous, whatever their documented shape.
 """
@@ -18,7 +18,7 @@ _ZERO = np.float32(0)
 
 @kernel
 def add_shares(shares: F32, places: I64, width: Int, out: F32) -> None:
-    """out[i] += shares[places[f, i]] for every field f.
+    """Sum the vectors of each example's fields: out[i] += shares[places[f, i]] for every field f.
 
     shares: float32[u, width]. places: int64[fields, n]. out: float32[n, width].
     """

@@ -21,5 +21,5 @@ def sigmoids(logits: F32, out: F32) -> bool:
 
 @brief_kernel
 def sigmoids_of_few(logits: F32, out: F32) -> bool:
-    """Run sigmoids() without releasing the GIL, for at most BRIEF logits."""
+    """Run sigmoids() without releasing the GIL, which is faster for small inputs."""
     return sigmoids(logits, out)

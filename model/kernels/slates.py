@@ -29,7 +29,7 @@ def _sort(values: F32, size: Int) -> None:
 
 @inlined
 def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int:
-    """Count the elements of the sorted ordered[:size] that are below `value`, or also equal if `equal`."""
+    """Count the values in sorted ordered[:size] that are less than `value`, including ties if `equal`."""
     low, left = np.int64(0), size
     while left > 0:
         half = left >> 1

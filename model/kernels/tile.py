@@ -35,10 +35,10 @@ def _tile(rows: int) -> Any:
         out_width: Any,
         floor: Any,
     ) -> Any:
-        """out[out_at + i * out_width:+16] = max(floor, start[start_at:+16] + x @ panel), for i < rows.
+        """Compute one 16-column tile of max(floor, start + x @ panel) and write it to `out`.
 
-        x @ panel: the sum over k < depth of x[x_at + i * x_width + k] * panel[panel_at + 16 * lines[lines_at + k]:+16].
-        NaN is not less than floor, and stays.
+        Each `*_at` is an offset into its flat array. Column k < depth of x is multiplied with row
+        lines[lines_at + k] of the panel. NaN is preserved.
         """
         at = types.int64
         sig = types.void(x, at, at, lines, at, at, panel, at, start, at, out, at, at, types.float32)

@@ -50,5 +50,5 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
 
 @brief_kernel
 def unique_of_few(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -> int:
-    """Run unique_fids() without releasing the GIL, for at most BRIEF feature IDs."""
+    """Run unique_fids() without releasing the GIL, which is faster for small inputs."""
     return unique_fids(fids, table, unique, counts, inverse)

@@ -75,7 +75,7 @@ def _avalanche(h: np.uint64) -> np.uint64:
 
 @inlined
 def _mixed(text: U8, at: int, secret_at: int) -> np.uint64:
-    """Mix 16 bytes of the input with 16 bytes of the secret."""
+    """Mix 16 bytes of the input with 16 bytes of XXH3's constant secret."""
     return np.uint64(
         folded_product(
             load_bytes(text, at) ^ load_bytes(_SECRET, secret_at),

@@ -1,8 +1,8 @@
-"""Admission kernels, which decide during an insert whether a new feature ID gets a row.
+"""Admission kernels, which decide during an insert whether a new feature ID gets an embedding row.
 
-slot_policy: uint8[65536], each slot's policy; 0 admits every ID. Only the cache lines of slots in use are
-    read. policies: float64[2 * n], the kind and parameter of each policy.
-cells, wide_cells, periods, clock, changed: The counting sketch (ps.kernels.sketch).
+slot_policy: uint8[65536], the policy number of each feature slot. Policy 0 admits every ID.
+policies: float64[2 * n], the kind and parameter of each policy.
+cells, wide_cells, periods, clock, changed: The arrays of the count-min sketch (ps.kernels.sketch).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SHIFT_11 = np.uint64(11)
 
 @inlined
 def has_admission(fid: np.uint64, slot_policy: np.ndarray) -> bool:
-    """Return whether the feature ID's slot has an admission policy. If so, missing rows read as zeros."""
+    """Return whether an admission policy limits which IDs of this ID's feature get an embedding row."""
     return bool(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)) != ADMIT_ALL)
 
 
@@ -60,7 +60,7 @@ def admits(
     clock: np.ndarray,
     changed: np.ndarray,
 ) -> bool:
-    """Count `count` >= 1 occurrences of a feature ID without a row, and return whether to admit it."""
+    """Record `count` occurrences of a new feature ID, and return whether it should now get an embedding row."""
     policy = np.int64(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)))
     if policy == ADMIT_ALL:
         return True

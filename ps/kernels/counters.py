@@ -1,8 +1,8 @@
-"""Counter rows, which count an ID's outcomes exactly in windows of event time.
+"""Kernels for counter rows, which count an ID's views, clicks and other outcomes in sliding time windows.
 
-Time is measured in ticks of two seconds, and tick 0 means never. Each window keeps two panes: the pane of the
-last event and the previous pane. A row has `width` 32-bit words, none of which, read as a float, is NaN or
-too large for a push:
+Time is measured in ticks of two seconds, and tick 0 means never. Each window keeps two time buckets, called
+panes: the bucket of the last event and the previous bucket. A row has `width` 32-bit words. Rows are sent to
+shards as floats, so no word may look like NaN or a huge float. The words hold:
 
 - the tick of the last event, and of the first event in each of the two panes
 - the last tick of each outcome, where outcome 0 means that the ID was seen
@@ -11,11 +11,11 @@ too large for a push:
 - the order of the last action within its tick (ps.event_order)
 
 In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
-30-bit parts, lowest first (ps.statistics.parts_of). The sum is a signed 120-bit integer in units of 2^-40,
-enough for six billion values of 1e14.
+30-bit parts, lowest first (ps.state.counters.parts_of). The sum is a signed 120-bit integer in units of
+2^-40, enough for six billion values of 1e14.
 
-Events older than two panes of the longest (last) window are dropped. A row therefore depends only on its
-events, regardless of their order or which worker counted them, and rows can be added.
+Events older than two panes of the longest (last) window are dropped. The contents of a row do not depend on
+the order of its events, so rows from different workers can be added.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ _PART = (1 << PART_BITS) - 1
 
 
 class CounterLayout(NamedTuple):
-    """Word offsets within a counter row. `outcomes` includes "seen", `numbers` counts the summed columns, and
-    `pairs` is the words per pane. `order_at` is 0 if the last action is not recorded.
+    """The offsets of the fields in a row of event counters. `outcomes` includes "seen", `numbers` is the
+    number of summed columns, and `pairs` is the words per time bucket. `order_at` is 0 without a last action.
     """
 
     outcomes: int
@@ -74,7 +74,7 @@ def counter_layout(
 
 @inlined
 def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
-    """Return how many panes tick `before` lies behind `tick`. Tick 0 (never) counts as two panes behind."""
+    """Return how many time buckets of length `pane` the time `before` lies behind `tick`; 2 if it is unset."""
     if tick == before:
         return np.int64(0)
     if before == 0:
@@ -87,14 +87,14 @@ def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
 
 @inlined
 def mark_of(words: U32, at: Int, layout: CounterLayout) -> Int:
-    """Return the 48-bit item that the ID last acted on, or 0 if there is none."""
+    """Return the 48-bit ID of the last item acted on (such as clicked) in a counter row, or 0 if none."""
     low = np.int64(load(words, at + layout.mark_at))
     return np.int64(load(words, at + layout.mark_at + 1)) << 24 | low
 
 
 @inlined
 def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: CounterLayout) -> None:
-    """Record the item that the ID last acted on, and the order of that action."""
+    """Store the last item acted on in a counter row, with the tie-breaking order of that action."""
     if layout.order_at > 0:
         store(words, at + layout.mark_at, np.uint32(mark & 0xFFFFFF))
         store(words, at + layout.mark_at + 1, np.uint32(mark >> 24))
@@ -103,13 +103,13 @@ def _set_mark(words: U32, at: Int, mark: Int, order: Int, layout: CounterLayout)
 
 @inlined
 def is_later(tick: Int, order: Int, last_tick: Int, last_order: Int) -> bool:
-    """Return whether a new action follows the last known one. Pushes arrive in stream order, so on a tie it does."""
+    """Return whether a new action is later than the last recorded action. The new action wins ties."""
     return bool(tick > last_tick or (tick == last_tick and last_preceding(order) >= last_order))
 
 
 @inlined
 def reach(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> None:
-    """Advance a counter row to `tick` if that is after its last event. panes: int64[windows], in ticks."""
+    """Slide a counter row's windows forward to time `tick`. `panes` has each window's time bucket length."""
     last = np.int64(load(words, at + LAST))
     if tick <= last:
         return
@@ -137,7 +137,7 @@ def reach(words: U32, at: Int, tick: Int, layout: CounterLayout, panes: I64) -> 
 
 @inlined
 def count(words: U32, at: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64) -> None:
-    """Count an outcome at `tick`. The row must already be advanced to that tick by reach()."""
+    """Count one outcome, such as a click, at time `tick`. Call reach() first to slide the windows forward."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -162,7 +162,7 @@ def add_number(
     layout: CounterLayout,
     panes: I64,
 ) -> None:
-    """Add a column's value, stored from parts[i] on, at `tick`. Call reach() first."""
+    """Add one numeric value, encoded in parts[i:], to a counter row's count and sum. Call reach() first."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -173,7 +173,7 @@ def add_number(
 
 @inlined
 def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
-    """Add a multi-part count and sum from `more` (start j, stride `step`) to `words` (start i, stride 2)."""
+    """Add the multi-word count and sum at more[j::step] to the count and sum at words[i::2], with carries."""
     carry = np.int64(0)
     for part in range(PARTS):
         if part == COUNT_PARTS:
@@ -185,7 +185,7 @@ def _add_parts(words: U32, i: Int, more: U32, j: Int, step: Int) -> None:
 
 @inlined
 def _record_first(words: U32, i: Int, tick: Int) -> None:
-    """Store `tick` in words[i] if that word is unset or holds a later tick."""
+    """Store the time `tick` in words[i] if that word is unset or holds a later time."""
     first = np.int64(load(words, i))
     if tick > 0 and (first == 0 or tick < first):
         store(words, i, np.uint32(tick))
@@ -195,7 +195,7 @@ def _record_first(words: U32, i: Int, tick: Int) -> None:
 def record_last_action(
     words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: CounterLayout, panes: I64
 ) -> None:
-    """Record the item acted on at `tick`. Call this after reach() and before count()."""
+    """Store the item `mark` in a counter row if its action is the latest. Call between reach() and count()."""
     last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
         if is_later(tick, order, before, order_at(words, at + layout.order_at)):

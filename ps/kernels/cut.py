@@ -1,11 +1,11 @@
-"""Copy-on-write kernels that snapshot the rows changed in an epoch without pausing training.
+"""Copy-on-write kernels that take a snapshot of a table's changed rows without pausing training.
 
-Freezing moves the dirty bits to the snapshot, called the cut. The rows are then copied out incrementally. A
-row that is about to change or be freed is copied first, so the output always holds the values at the time of
-the cut. Output positions are assigned up front in row order, so the copy order does not affect the result.
+freeze() moves the dirty bits to the snapshot (`t.cut`). The rows are then copied out incrementally. A row
+that is about to change or be freed is copied first, so the output always holds the values at the time of the
+snapshot. Output positions are assigned up front in row order, so the copy order does not matter.
 
-The cut has CUT_WIDTH adjacent words per 64 rows: FROZEN (a bit per row in the cut), WAITING (a bit per row
-not yet copied) and PLACE (the output position of the first of these rows).
+`t.cut` has CUT_WIDTH adjacent words per 64 rows: FROZEN (a bit per row in the snapshot), WAITING (a bit per
+row not yet copied) and PLACE (the output position of the first of these rows).
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _AHEAD = 16
 
 @kernel
 def freeze(t: TableArrays) -> None:
-    """Move the dirty rows into a new cut, to be copied to the t.out_* arrays, and clear their dirty bits.
+    """Start a copy-on-write snapshot of the table's changed rows, and clear their dirty bits.
 
-    The output arrays must be large enough, and the previous cut must be completely copied.
+    The t.out_* arrays must have space for those rows, and the previous snapshot must be completely copied.
     """
     place = np.int64(0)
     for word in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
@@ -49,7 +49,7 @@ def freeze(t: TableArrays) -> None:
 
 @kernel
 def gather(t: TableArrays, layout: RowLayout, budget_rows: Int) -> None:
-    """Copy up to `budget_rows` more rows of the cut to the output arrays, in row order."""
+    """Copy up to `budget_rows` more rows of the pending snapshot to the t.out_* arrays, in row order."""
     n_words = (t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS
     at = t.counters[CUT_AT]
     waiting = load(t.cut, at * CUT_WIDTH + WAITING)

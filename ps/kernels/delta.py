@@ -92,10 +92,10 @@ def upsert(
     mixed: U64,
     found: I64,
 ) -> Int:
-    """Write whole rows, creating any that are missing, and return the number of rows created.
+    """Insert or overwrite whole embedding rows, and return the number of rows created.
 
     fids: uint64[n]. If `state` is empty, as on a replica, the optimizer state is left unchanged.
-    mark: Whether to mark the rows as changed in this epoch.
+    mark: Whether to mark the rows as changed in the current sync epoch.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
@@ -155,9 +155,9 @@ def load_new(
 def mark_changed(
     t: TableArrays, layout: RowLayout, fids: U64, epoch: np.uint32, removed: U64
 ) -> None:
-    """Mark feature IDs as changed in this epoch: dirty if they have a row, and otherwise removed.
+    """Mark feature IDs for the next sync to replicas: as changed if they have a row, and otherwise removed.
 
-    `removed` must have space for all of them.
+    The `removed` array must have space for all of the IDs.
     """
     for i in range(fids.shape[0]):
         fid = load(fids, i)
@@ -178,7 +178,7 @@ def contains(
     clock_s: Int,
     present: Bool,
 ) -> None:
-    """Set present[i] to whether fids[i] has a row that has not expired at clock_s."""
+    """Set present[i] to whether the feature ID fids[i] has a row that has not expired at time `clock_s`."""
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         row = find(t, layout.stride // 2, fid, mix64(fid))

@@ -1,4 +1,4 @@
-"""Store and compare the orders of events within a tick (ps.event_order). An order takes two words of 30 bits."""
+"""Kernels that store and compare the 60-bit keys that order events within a 2-second time bucket."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ _WORD = (1 << 30) - 1
 
 @inlined
 def order_at(words: U32, i: Int) -> Int:
-    """Return the order that is stored at a word."""
+    """Read an event's 60-bit sort key from words[i] and words[i + 1]."""
     return np.int64(load(words, i + 1)) << 30 | np.int64(load(words, i))
 
 
 @inlined
 def set_order(words: U32, i: Int, order: Int) -> None:
-    """Store an order at a word."""
+    """Store an event's 60-bit sort key in words[i] and words[i + 1]."""
     store(words, i, np.uint32(order & _WORD))
     store(words, i + 1, np.uint32(order >> 30))
 
 
 @inlined
 def last_preceding(order: Int) -> Int:
-    """Return the highest order that a known event of the same tick can have and still precede a new event."""
+    """Return the largest sort key that counts as earlier than a new event with the sort key `order`."""
     return np.int64(order | LAST_SEQUENCE | (_RANK if order & _RANK == 0 else 0))

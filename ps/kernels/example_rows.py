@@ -1,10 +1,10 @@
-"""Kernels that find or create the rows for per-example training, one run of examples at a time.
+"""Kernels that find or create the embedding rows for per-example training, in chunks called runs.
 
-Unless the table evicts, row creation does not depend on training results. Lookup and training are therefore
-separate loops, each small enough for the CPU's registers. Benchmark: benchmarks.train, lr_vs_vw.
+Lookup and training are separate loops, so that each fits in the CPU's registers. This is safe because row
+creation does not depend on training results, unless the table evicts. See benchmarks.train, lr_vs_vw.
 
-offsets: int64[n + 1], the start of each example's fids. rows: int64[room_for_rows(longest example)], scratch.
-    The row of fids[i] is rows[i - offsets[first]], or -1 if none; `first` is the run's first example.
+offsets: int64[n + 1], the start of each example's feature IDs. rows: int64[room_for_rows(...)], scratch. The
+    row of fids[i] is rows[i - offsets[first]], or -1 if none; `first` is the run's first example.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ RUN = 2_048
 
 
 def room_for_rows(longest: int, longest_slates: int = 0) -> int:
-    """Return the size of the `rows` scratch array, which holds a run's rows and then the missing ones.
+    """Return the length of the scratch array for the row numbers and lookup misses of a chunk of examples.
 
-    longest: The largest number of fids in one example. longest_slates: See SlateSteps.longest.
+    longest, longest_slates: The most feature IDs in one example, and in one group of overlapping slates.
     """
     return 2 * (max(RUN, longest) + longest_slates)
 
@@ -47,7 +47,7 @@ def _own_row(
     capacity_rows: Int,
     removed: U64,
 ) -> Int:
-    """Find or create the row of a fid that the lookup missed. Return -1 if the fid is not admitted."""
+    """Find or create the row of a feature ID that the batch lookup missed. Return -1 if it is not admitted."""
     bits = mix64(fid)
     row = living_row(t, layout, policies, fid, bits, removed)
     if row < 0:
@@ -104,10 +104,10 @@ def begin_run(
     found: I64,
     rows: I64,
 ) -> tuple[Int, bool]:
-    """Find the rows for a run of examples from `first`. Return (end of the run, whether all rows are ready).
+    """Find the rows for the next chunk of examples. Return (end of the chunk, whether all rows are ready).
 
     If creating rows could require eviction, none are created, and each example needs make_rows() first.
-    ends: See SlateSteps. A run never ends inside a slate.
+    ends: See SlateSteps. A chunk starts at example `first` and never ends inside a slate.
     """
     begin, last = load(offsets, first), first + 1
     while last + 1 < offsets.shape[0] and load(offsets, last + 1) - begin <= RUN:
@@ -132,7 +132,7 @@ def begin_run(
 def find_rows(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, fids: U64, rows: I64
 ) -> None:
-    """Look up an example's rows again without creating any, since rows may have changed during the run."""
+    """Look up an example's current rows without creating any. Missing and expired rows yield -1."""
     clock_s = load(t.counters, CLOCK_S)
     for i in range(fids.shape[0]):
         fid = load(fids, i)
@@ -155,9 +155,9 @@ def make_rows(
     rows: I64,
     weights: F32,
 ) -> bool:
-    """Create one example's missing rows, evicting others if needed, and return whether any were evicted.
+    """Create one example's missing rows, evicting other rows if needed, and return whether any were evicted.
 
-    fids, rows, salt: The values for this example. weights: Set to each fid's first weight at lookup, or 0.
+    fids, rows, salt: The values for this example. weights: Receives each row's first weight, or 0 if missing.
     """
     key_stride = layout.stride // 2
     evicted = t.counters[EVICTED]

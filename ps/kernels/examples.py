@@ -2,7 +2,7 @@
 
 ps.optimizers.Kalman describes the algorithm. A row is [weight | embedding]; logistic regression has no
 embedding. Each row is looked up once for both reading and writing (ps.kernels.example_rows). An example's
-values are copied into columns, so that each step is a flat loop and sums follow the order of the fids.
+values are copied into scratch columns, so that each step is a flat loop with a fixed summation order.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def _read_rows(
 def _step_gains(
     gains: F32, slopes: F32, error: np.float32, memory: np.float32, rate: np.float32
 ) -> None:
-    """Adapt each field's gain to how well its recent steps agree with this one (slopes: sum(value * trace))."""
+    """Raise or lower each field's step-size multiplier, depending on whether recent gradients agree."""
     for f in range(slopes.shape[0]):
         slope = load(slopes, f) * error
         mean = load(gains, 2 * f + 1)
@@ -100,7 +100,7 @@ def _step_gains(
 def _step_weights(
     hyper: F32, columns: F32, n: Int, damped: np.float32, flat: np.float32, fading: np.float32
 ) -> None:
-    """Apply the Kalman update to the columns of n fids, including the zero padding up to whole lanes."""
+    """Apply the Kalman update to the weights and variances of n features in the scratch array `columns`."""
     height = columns.shape[0] // COLUMNS
     redundancy, forgetting = load(hyper, KALMAN_REDUNDANCY), load(hyper, KALMAN_FORGETTING)
     for i in range((n + LANES - 1) // LANES * LANES):
@@ -172,19 +172,19 @@ def learn_examples(
     by_field: F32,
     probabilities: F32,
 ) -> None:
-    """Predict and then train on each example in turn. `probabilities` gets each step's prior prediction.
+    """Predict and then train on each example in turn. `probabilities` gets the predictions before training.
 
-    steps, ends: See ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    steps, ends: The order of the steps; see ps.table.slate_steps. loss: A constant from ps.kernels.losses.
     fids: uint64[m]. Example i starts at offsets[i], and its field f at field_offsets[i * fields + f].
-    field_offsets: int64[n * fields + 1], or empty if every field has exactly one fid.
+    field_offsets: int64[n * fields + 1], or empty if every field has exactly one feature ID.
     values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
     importance, logits: float32[n] or empty, the example weights and the logit offsets.
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
     base_rate: The count and mean of the labels so far, or empty.
-    gains: float32[2 * fields], each gain minus 1 and the mean square that normalizes its updates.
+    gains: float32[2 * fields], each step-size multiplier minus 1 and the mean square that scales its updates.
     Scratch: rows (ps.kernels.example_rows); field_of, int64[longest example]; columns, float32[COLUMNS *
         (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
-    `removed` needs space for 2 * m more fids. A fid repeated within a field is read twice but updated once.
+    `removed` needs space for 2 * m more IDs. An ID repeated within a field is read twice but updated once.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1

@@ -1,7 +1,7 @@
-"""Kernels that expire rows after their slot's TTL and evict the least recently seen rows from a full table.
+"""Kernels that expire rows after their feature's TTL, and evict least recently seen rows from a full table.
 
-Expiry depends only on the table's event clock. An expired row reads as missing at once, and a push frees it.
-A clock hand sweeps the table to reclaim the expired rows that are never accessed.
+Expiry depends only on event time. An expired row reads as missing at once, and is freed by the next gradient
+update for its ID. An incremental sweep reclaims the expired rows that are never accessed.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ def living_row(
 def expire(
     t: TableArrays, layout: RowLayout, policies: SlotPolicies, budget_rows: Int, removed: U64
 ) -> None:
-    """Scan the next `budget_rows` rows from the clock hand, wrapping around, and free the expired ones.
+    """Scan the next `budget_rows` rows of a circular sweep over the table, and free the expired rows.
 
-    Their fids are appended to `removed`, which needs space for `budget_rows` more.
+    Their feature IDs are appended to `removed`, which needs space for `budget_rows` more.
     """
     used = t.counters[NEXT_ROW]
     hand = t.counters[HAND]
@@ -84,7 +84,7 @@ def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clo
 
 @inlined
 def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
-    """Evict the least recently seen row of a sample, and append its fid to `removed`."""
+    """Evict the least recently seen row of a sample, and append its feature ID to `removed`."""
     used = t.counters[NEXT_ROW]
     hand = t.counters[HAND]
     oldest_row = np.int64(-1)
@@ -111,7 +111,7 @@ def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed
 
 @kernel
 def remove_rows(t: TableArrays, layout: RowLayout, fids: U64, removed: U64) -> None:
-    """Free the rows of `fids` (uint64[n]) that exist, and append their fids to `removed`."""
+    """Free the rows of the given feature IDs, and append the IDs that had a row to `removed`."""
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         if free_row(t, layout, fid, mix64(fid)) >= 0:

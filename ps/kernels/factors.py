@@ -1,6 +1,6 @@
 """Per-example factorization machine kernels: the pairwise logit term and the Kalman update of embeddings.
 
-rows: int64[m], the row of each fid, or -1. field_of (int64[>= m]), values (float32[>= m]): One per fid.
+rows: int64[m], each feature ID's row, or -1. field_of (int64), values (float32): Each ID's field and value.
 pooled: float32[(fields + 2) * dim], each field's embedding, their sum, and the sum of their squares.
 distances: float32[fields], the squared norm of each field's gradient (the sum of the other embeddings).
 """
@@ -21,7 +21,7 @@ _ONE = np.float32(1.0)
 
 @inlined
 def _squared_distance(pooled: F32, sums_at: Int, at: Int, dim: Int) -> np.float32:
-    """Return the squared norm of pooled[sums_at:+dim] - pooled[at:+dim], summed in four lanes."""
+    """Return the squared distance between the `dim`-vectors at offsets `sums_at` and `at` of `pooled`."""
     a = b = c = d = _ZERO
     i = np.int64(0)
     while i + LANES <= dim:
@@ -58,7 +58,7 @@ def pool_vectors(
     distances: F32,
     uncertainty: np.float32,
 ) -> tuple[np.float32, np.float32]:
-    """Fill `pooled` and `distances`. Return twice the pairwise term, and the updated uncertainty."""
+    """Pool an example's embeddings by field. Return (2 * pairwise FM term, updated logit variance)."""
     dim, fields = layout.width - 1, distances.shape[0]
     whole = dim // LANES * LANES
     sums_at, squares_at = fields * dim, (fields + 1) * dim
@@ -121,7 +121,7 @@ def step_vectors(
     flat: np.float32,
     most_variance: np.float32,
 ) -> None:
-    """After pool_vectors(), update embeddings and variances by the scaled error and curvature."""
+    """Apply the Kalman update to an example's embeddings and their variances. Call pool_vectors() first."""
     dim = layout.width - 1
     sums_at = distances.shape[0] * dim
     for i in range(rows.shape[0]):

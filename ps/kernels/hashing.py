@@ -1,4 +1,4 @@
-"""The 64-bit hash of a feature ID, from which its bucket, index lines and tag are derived."""
+"""The 64-bit hash of a feature ID, which determines its shard and its position in the table index."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The collision-free table index: a two-choice hash of cache lines that grows one line at a time.
+"""The index from feature IDs to rows: a cuckoo hash table whose buckets are cache lines, called lines here.
 
-A line is 64 bytes: tags uint16[10] (0 means empty), rows uint32[10] and 4 unused bytes. Each key is stored in
-    one of two lines. The index grows by linear hashing (Litwin 1980): line n is split from line n - 2^L, so
-    growth has a small constant cost per insert, moves no rows and never stalls. The index holds no keys; a
-    move reads the key from its row.
+A line is 64 bytes: hash tags uint16[10] (0 means empty), row numbers uint32[10] and 4 unused bytes. Each key
+    is stored in one of two lines. The index grows by linear hashing (Litwin 1980), which splits one line at a
+    time. Growth therefore has a small constant cost per insert, moves no rows and never stalls. Keys are
+    stored only in the rows.
 
 Crafted keys can share both lines at any index size. Keys that growth cannot separate go to the stash, a
 linearly searched list of row numbers after the lines. The stash is empty unless the input is adversarial.
@@ -44,8 +44,8 @@ EVICTED = 13
 STASHED = 14  # rows in the stash
 STASH_AT = 15  # offset of the stash in `rows`
 CLOCK_S = 16  # the largest event time this table has seen
-PENDING = 17  # rows of the last cut that have not been copied out yet
-CUT_AT = 18  # the next word of the cut to copy
+PENDING = 17  # rows of the last snapshot that have not been copied out yet
+CUT_AT = 18  # the next word of the snapshot's bitmap to copy
 COUNTERS = 19
 
 _EMPTY = np.uint16(0)
@@ -72,65 +72,65 @@ _line_limit = inlined(_most_lines)
 
 
 def index_bytes(capacity_rows: int) -> tuple[int, int]:
-    """Return the index bytes to reserve for `capacity_rows` rows, and the offset of the stash."""
+    """Return the bytes to reserve for an index of `capacity_rows` rows, and its overflow list's offset."""
     stash_at = int(_most_lines(capacity_rows)) * ROWS_PER_LINE
     return (stash_at + capacity_rows) * 4, stash_at
 
 
 def lines_for(rows: int) -> tuple[int, int]:
-    """Return (N_LINES, LOW_MASK) for an index that holds `rows` rows without growing."""
+    """Return the bucket count and hash mask of an index that holds `rows` rows without growing."""
     lines = max(FIRST_LINES, -(-rows * 256 // _SPLIT_LOAD_256))
     return lines, (1 << (lines.bit_length() - 1)) - 1
 
 
 @inlined
 def tag_of(mixed: np.uint64) -> np.uint16:
-    """Return the nonzero 16-bit tag that distinguishes the entries of a line."""
+    """Return the nonzero 16-bit fingerprint of a key's hash, which filters the entries of an index bucket."""
     tag = (mixed >> _SHIFT_32) & _TAG_MASK
     return np.uint16(max(tag, np.uint64(1)))
 
 
 @inlined
 def first_bits(mixed: np.uint64) -> Int:
-    """Return the hash bits that select a key's primary line."""
+    """Return the hash bits that select the first of a key's two possible index buckets."""
     return np.int64(mixed & _LOW_32)
 
 
 @inlined
 def second_bits(mixed: np.uint64) -> Int:
-    """Return the hash bits that select a key's secondary line, used if the primary line is full."""
+    """Return the hash bits that select a key's second index bucket, which is used if the first is full."""
     return np.int64((mixed * _SECOND) >> _SHIFT_32)
 
 
 @inlined
 def address(bits: Int, low: Int, lines: Int) -> Int:
-    """Map hash bits to a line by linear hashing. `low` is counters[LOW_MASK]."""
+    """Map hash bits to one of `lines` index buckets by linear hashing. `low` is counters[LOW_MASK]."""
     line = bits & (2 * low + 1)
     return line if line < lines else bits & low
 
 
 @inlined
 def first_line(mixed: np.uint64, t: HasRows) -> Int:
-    """Return a key's primary line."""
+    """Return the first of the two index buckets that can hold the key with the hash `mixed`."""
     return address(first_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
 def second_line(mixed: np.uint64, t: HasRows) -> Int:
-    """Return a key's secondary line."""
+    """Return the second of the two index buckets that can hold the key with the hash `mixed`."""
     return address(second_bits(mixed), load(t.counters, LOW_MASK), load(t.counters, N_LINES))
 
 
 @inlined
 def prefetch_lines(t: HasRows, mixed: np.uint64) -> None:
-    """Prefetch both index lines of a key."""
+    """Prefetch both index buckets that can hold the key with the hash `mixed`."""
     prefetch_line(t.tags, first_line(mixed, t) * TAGS_PER_LINE)
     prefetch_line(t.tags, second_line(mixed, t) * TAGS_PER_LINE)
 
 
 @inlined
 def row_at(t: HasRows, line: Int, place: Int) -> Int:
-    """Return the row number stored at a position of an index line."""
+    """Return the row number stored at position `place` of the index bucket `line`."""
     return np.int64(load(t.rows, line * ROWS_PER_LINE + ROWS_AT + place))
 
 
@@ -142,7 +142,7 @@ def _find_in_line(
     tag: np.uint16,
     fid: np.uint64,
 ) -> Int:
-    """Return the position of `fid` in the line, or -1."""
+    """Return the position of a feature ID in the index bucket `line`, or -1 if it is absent."""
     mask = match_tags(t.tags, line * TAGS_PER_LINE, tag) & ANY_PLACE
     while mask != 0:
         place: Int = lowest_bit(mask)
@@ -156,7 +156,7 @@ def _find_in_line(
 def _find_in_lines(
     t: HasRows, key_stride: Int, fid: np.uint64, mixed: np.uint64
 ) -> tuple[Int, Int]:
-    """Return the (line, position) of `fid`. The position is -1 if neither of its lines has it."""
+    """Return the (bucket, position) of a feature ID in the index. The position is -1 if it is absent."""
     tag = tag_of(mixed)
     line = first_line(mixed, t)
     place = _find_in_line(t, key_stride, line, tag, fid)
@@ -168,7 +168,7 @@ def _find_in_lines(
 
 @inlined
 def _find_in_stash(t: HasRows, key_stride: Int, fid: np.uint64) -> Int:
-    """Return the offset of the fid's stash entry in `t.rows`, or -1."""
+    """Search the index's overflow list for a feature ID, and return its offset in `t.rows`, or -1."""
     at = load(t.counters, STASH_AT)
     for i in range(at, at + load(t.counters, STASHED)):
         if load(t.keys, np.int64(load(t.rows, i)) * key_stride) == fid:
@@ -211,7 +211,7 @@ def _empty_place(t: HasRows, line: Int) -> Int:
 
 @inlined
 def prefetch_place(t: HasRows, mixed: np.uint64) -> None:
-    """Prefetch the line that a new key would be inserted into. Its primary line should be in cache."""
+    """Prefetch the index bucket that a new key would go into. The key's first bucket should be in cache."""
     first = first_line(mixed, t)
     line = first if _empty_place(t, first) >= 0 else second_line(mixed, t)
     prefetch_line(t.tags, line * TAGS_PER_LINE)
@@ -231,7 +231,7 @@ def _kick(
     tag: np.uint16,
     row: Int,
 ) -> bool:
-    """Insert an entry into a full line by displacing others (cuckoo hashing), and return whether it worked.
+    """Insert an entry into a full bucket by displacing others (cuckoo hashing), and return whether it worked.
 
     Each step tries to move any of the ten entries before it displaces one. On failure, one entry (not always
     the given one) is left in t.counters[HELD_TAG] and t.counters[HELD_ROW].
@@ -273,7 +273,7 @@ def _split_one_line(
     t: HasRows,
     key_stride: Int,
 ) -> None:
-    """Add line n, and move the entries of line n - 2^L that now hash to it."""
+    """Grow the index by one bucket, and move the entries that now hash to it (linear hashing)."""
     new = t.counters[N_LINES]
     if new > 2 * t.counters[LOW_MASK] + 1:
         t.counters[LOW_MASK] = 2 * t.counters[LOW_MASK] + 1
@@ -302,9 +302,9 @@ def insert(
     mixed: np.uint64,
     row: Int,
 ) -> None:
-    """Add a new key, which its row already holds, to the index, and grow the index as needed.
+    """Add a new row to the index, and grow the index as needed. The row must already contain its key.
 
-    This cannot fail, because the lines and the stash reserve space for the table's full capacity.
+    This cannot fail, because the index reserves space for the table's full capacity.
     """
     while (t.counters[LIVE] + 1) * 256 > t.counters[N_LINES] * _SPLIT_LOAD_256:
         _split_one_line(t, key_stride)

@@ -51,7 +51,7 @@ def prefetch_line(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def load(typingctx: Any, array: Any, index: Any) -> Any:
-    """Read array[index] from a contiguous array without negative indexing, so that loops vectorize."""
+    """Read array[index] from a contiguous array. Skipping the negative-index check lets loops vectorize."""
     sig = array.dtype(array, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -156,7 +156,7 @@ def count_bits(typingctx: Any, mask: Any) -> Any:
 
 @intrinsic
 def copy_16_floats(typingctx: Any, target: Any, target_at: Any, source: Any, source_at: Any) -> Any:
-    """target[target_at:+16] = source[source_at:+16] for contiguous float32: one 64-byte move."""
+    """Copy 16 floats from source[source_at:] to target[target_at:] with one 64-byte move."""
     sig = types.void(target, types.int64, source, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -182,7 +182,7 @@ def splat(builder: Any, value: Any, lanes: int) -> Any:
 def add_16_floats(
     typingctx: Any, target: Any, target_at: Any, scale: Any, source: Any, source_at: Any
 ) -> Any:
-    """target[target_at:+16] += scale * source[source_at:+16] for contiguous float32, at once."""
+    """Add `scale` times 16 floats from source[source_at:] to target[target_at:] with SIMD instructions."""
     sig = types.void(target, types.int64, types.float32, source, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -210,7 +210,7 @@ def add_two_of_16_floats(
     second: Any,
     second_at: Any,
 ) -> Any:
-    """target[target_at:+16] += scale * first[first_at:+16] + second[second_at:+16], as add_16_floats."""
+    """Add scale * first + second to `target` with SIMD instructions, for 16 floats from the given offsets."""
     sig = types.void(target, types.int64, types.float32, first, types.int64, second, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:

@@ -53,10 +53,11 @@ def kalman(
     h_at: Int,
     count: Int,
 ) -> None:
-    """Apply the summed gradient of `count` examples that were all predicted with the same weights.
+    """Apply a diagonal Kalman filter update to a row, given its gradient summed over `count` examples.
 
-    The squared gradient estimates the curvature (Fisher information), capped at 1/4 per example. The
-    examples' other rows also take a step, so the gain shrinks with their number to avoid overshooting.
+    The squared gradient estimates the curvature (Fisher information), capped at 1/4 per example. All rows of
+    an example are updated at once, so the step shrinks with the number of fields to avoid overshooting.
+
     State: The linear weight's variance and trace, then the embedding's variance. Only per-example training
         (ps.kernels.examples) uses the trace.
     """
@@ -88,7 +89,7 @@ def running_mean(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Merge a batch's (count, means...) groups, passed as `grads`, into a row. Empty groups are skipped."""
+    """Update a row's running means from a batch. `grads` holds groups of a count followed by batch means."""
     group = np.int64(load(hyper, h_at))
     horizon = load(hyper, h_at + 1)
     prior = load(hyper, h_at + 2)

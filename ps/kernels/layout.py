@@ -1,9 +1,8 @@
 """The arrays of an embedding table and the layout of its rows, as kernels see them.
 
-A row has `stride` float32 words: key (2 words) | weights | optimizer state | last_seen_s | epoch, padded to
-an even length. The key and weights are adjacent, so a pull of 16 floats reads two cache lines, never three.
-
-If rows expire, a pull also needs last_seen_s, so the order is key | last_seen_s | epoch | weights | state.
+A row has `stride` float32 words: key (2 words) | weights | optimizer state | last_seen_s | sync epoch, padded
+to an even length. Keeping the key next to the weights lets a read of 16 floats touch only two cache lines. If
+rows expire, reads also need last_seen_s, so the order is key | last_seen_s | sync epoch | weights | state.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from trilith.base.arrays import F32, I64, U16, U32, U64
 
 _KEY_WORDS = 2
 
-# The cut has three adjacent words per 64 rows (ps.kernels.cut).
-FROZEN = 0  # a bit for every row of the cut
+# A snapshot of changed rows has three adjacent words per 64 rows (ps.kernels.cut).
+FROZEN = 0  # a bit for every row of the snapshot
 WAITING = 1  # a bit for every row not yet copied
 PLACE = 2  # the output position of the first of these rows
 CUT_WIDTH = 3
@@ -57,8 +56,8 @@ class ReadArrays(NamedTuple):
 class TableArrays(NamedTuple):
     """All arrays of one embedding table. words, meta and keys are three views of the same rows.
 
-    touched: A dirty bit for each row that changed in this epoch.
-    cut: CUT_WIDTH words per 64 rows, for the epoch that is being sealed (ps.kernels.cut).
+    touched: A dirty bit for each row that changed in the current sync epoch.
+    cut: The bitmaps of the snapshot of changed rows that is being copied out (ps.kernels.cut).
     The n copied rows go to out_fids (uint64[n]), out_seen_s (uint32[n]), out_weights (float32[n * width]) and
     out_state (float32[n * state_width]).
     """
@@ -78,7 +77,7 @@ class TableArrays(NamedTuple):
 
 
 class RowLayout(NamedTuple):
-    """Word offsets within a row."""
+    """The sizes and offsets of the fields of an embedding row, in 32-bit words."""
 
     stride: int
     width: int

@@ -27,7 +27,7 @@ COLUMNS = 3
 
 @inlined
 def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> None:
-    """Load an example's FTRL rows into `columns`, with zeros for missing rows and for lane padding."""
+    """Copy an example's weights and FTRL state to the scratch array `columns`. Missing rows read as zeros."""
     n, height = rows.shape[0], columns.shape[0] // COLUMNS
     for column in range(COLUMNS):
         store_lanes(columns, column * height + n // LANES * LANES, lanes_of(_ZERO))
@@ -107,17 +107,17 @@ def learn_logistic(
     distinct: bool,
     probabilities: F32,
 ) -> None:
-    """Predict and then train on each example in turn. `probabilities` gets each step's prior prediction.
+    """Predict and then train on each example in turn. `probabilities` gets the predictions before training.
 
-    steps, ends: See ps.table.slate_steps. loss: A constant from ps.kernels.losses.
-    fids: uint64[m]. Example i has fids[offsets[i]:offsets[i + 1]].
+    steps, ends: The order of the steps; see ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    fids: uint64[m]. Example i has the feature IDs fids[offsets[i]:offsets[i + 1]].
     values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
     importance, logits: float32[n] or empty, the example weights and the logit offsets.
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
-    distinct: True if no example repeats a fid, all values are 1 and all slots share one FTRL-Proximal
+    distinct: True if no example repeats an ID, all values are 1 and all features share one FTRL-Proximal
         optimizer. This enables a faster path with identical results.
     Scratch: rows (ps.kernels.example_rows); columns, float32[COLUMNS * (longest + LANES)].
-    `removed` needs space for 2 * m more fids.
+    `removed` needs space for 2 * m more IDs.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1

@@ -1,8 +1,8 @@
 """Batched row lookup, pipelined over groups of feature IDs so that each stage's memory is prefetched.
 
-Stage 1 hashes and prefetches the primary index line. Stage 2 matches tags and prefetches the row, or the
-secondary line on a miss. Stage 3 does the same for the secondary line. Stage 4, in pull and push, verifies
-the row's key and uses the row.
+Stage 1 hashes each ID and prefetches its first index bucket. Stage 2 searches that bucket and prefetches the
+row, or the second bucket on a miss. Stage 3 searches the second bucket. In stage 4, the caller verifies the
+row's key and uses the row.
 
 Scratch for one call: mixed, uint64[RING]; found, int64[FOUND].
 """
@@ -65,7 +65,7 @@ def prefetch_rest(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
 
 @inlined
 def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: I64) -> None:
-    """Run stage 1. The first loop is pure arithmetic, so it vectorizes over eight fids."""
+    """Hash a group of feature IDs, and prefetch the first index bucket of each (lookup stage 1)."""
     at = begin & _WRAP
     low = load(t.counters, LOW_MASK)
     lines = load(t.counters, N_LINES)
@@ -81,7 +81,7 @@ def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: 
 def _match_first_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, end: Int, mixed: U64, found: I64
 ) -> None:
-    """Run stage 2 without branches, because the CPU cannot predict which fids miss their primary line."""
+    """Search each feature ID's first index bucket (lookup stage 2), avoiding unpredictable branches."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     pending = np.int64(0)
@@ -110,7 +110,7 @@ def _match_first_lines(
 def _match_second_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, mixed: U64, found: I64
 ) -> None:
-    """Run stage 3 for the fids that stage 2 did not find."""
+    """Search the second index bucket for the feature IDs that were not in their first (lookup stage 3)."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + half)):
@@ -152,7 +152,7 @@ def advance(
 
 @inlined
 def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> Int:
-    """Return the row of fids[i] after its lookup stages, or -1. Checks the key, since tags can collide."""
+    """Return the row that the pipelined lookup found for fids[i], or -1, after checking the row's full key."""
     row: Int = load(found, i & _WRAP)
     # The tag matched another key, or the fid may be in the stash.
     elsewhere = (

@@ -34,7 +34,7 @@ _FAR = np.float32(np.inf)
 
 @inlined
 def sigmoid(logit: np.float32) -> np.float32:
-    """1 / (1 + exp(-logit)) without overflow."""
+    """Return 1 / (1 + exp(-logit)), computed without overflow."""
     small = np.float32(math.exp(-abs(logit)))
     return np.float32((_ONE if logit >= _ZERO else small) / (_ONE + small))
 

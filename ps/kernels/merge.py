@@ -1,6 +1,6 @@
-"""Kernels that merge the changes of many blocks by feature ID and apply them to a base snapshot.
+"""Kernels that merge many blocks (incremental updates) by feature ID and apply them to a base snapshot.
 
-A change set holds the newest entry of each fid: its kind and its row, if any. An open-addressing index of
+A change set holds the newest change of each feature ID: a removal or a new row. An open-addressing index of
 32-bit entry numbers locates the entries; -1 marks an empty position.
 """
 
@@ -25,7 +25,7 @@ _AHEAD = 12  # prefetch distance in rows: about as many as memory can have in fl
 
 @inlined
 def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
-    """Return the index position that holds the fid's entry, or the empty position where it belongs."""
+    """Return the hash table position of a feature ID, or the empty position where it would be inserted."""
     mask = index.shape[0] - 1
     slot = np.int64(mix64(fid)) & mask
     entry = np.int64(load(index, slot))
@@ -39,7 +39,7 @@ def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
 def _prefetch_entry(
     kinds: U8, last_seen_s: U32, weights: F32, state: F32, entry: Int, width: Int, state_width: Int
 ) -> None:
-    """Prefetch an entry's kind and row."""
+    """Prefetch the change type, last-seen time, weights and optimizer state of one change set entry."""
     prefetch_line(kinds, entry)
     prefetch_line(last_seen_s, entry)
     for at in range(0, width, _LINE_FLOATS):
@@ -50,7 +50,7 @@ def _prefetch_entry(
 
 @kernel
 def fill_index(index: I32, fids: U64, n: Int) -> None:
-    """Build the index of the first n entries, whose fids are distinct. Its size is a power of two > n."""
+    """Build a hash index of the first n feature IDs, which must be distinct. len(index) is a power of 2 > n."""
     for slot in range(index.shape[0]):
         store(index, slot, np.int32(-1))
     for entry in range(n):
@@ -79,11 +79,11 @@ def absorb(
     first_bucket: Int,
     end_bucket: Int,
 ) -> Int:
-    """Merge a block's removals and then its rows into a change set, and return the set's new size.
+    """Merge one incremental update (removals, then rows) into a change set, and return the set's new size.
 
-    Only buckets [first_bucket, end_bucket) are merged. The set is kinds (uint8[c]), fids (uint64[c]),
-    last_seen_s (uint32[c]), weights (float32[c * width]) and state (float32[c * state_width]). It has n
-    entries, and both the set and its index need space for all of the block's entries.
+    Only IDs in hash buckets [first_bucket, end_bucket) are merged. The set is kinds (uint8[c]), fids
+    (uint64[c]), last_seen_s (uint32[c]), weights (float32[c * width]) and state (float32[c * state_width]).
+    It has n entries. Both the set and its index need space for all entries of the update.
     """
     for i in range(removed.shape[0]):
         fid = load(removed, i)
@@ -143,9 +143,9 @@ def overlay(
     weights: F32,
     state: F32,
 ) -> Int:
-    """Apply entries order[begin:end] of a change set to base rows in place, and return the rows left.
+    """Apply the changes order[begin:end] to a base snapshot's rows in place, and return the new row count.
 
-    The last row fills the gap of a removed row. Entries that replace a base row are marked PLACED.
+    The last row fills the gap of a removed row. Changes that replace an existing row are marked PLACED.
     Scratch: index, with a power-of-two size > end - begin; matched_rows and matched, int64[end - begin].
     """
     for empty in range(index.shape[0]):
@@ -210,7 +210,7 @@ def gather_new(
     weights: F32,
     state: F32,
 ) -> Int:
-    """Copy the rows among entries order[begin:end] that replaced no base row, and return their count."""
+    """Copy the changed rows in order[begin:end] that are new to the base snapshot, and return their count."""
     n: Int = np.int64(0)
     for i in range(begin, end):
         entry = load(order, i)

@@ -171,7 +171,7 @@ def _ftrl_accumulate(
     gradient: np.float32,
     alpha: np.float32,
 ) -> tuple[np.float32, np.float32]:
-    """Return the new z and n. Sigma is computed from the stored n, so rounding cannot bias z."""
+    """Return FTRL's updated accumulators z and n. Sigma is computed from the rounded n, to keep z unbiased."""
     n_new = min(n + gradient * gradient, _LARGEST)
     # (sqrt(n_new) - sqrt(n)) / alpha, without the cancellation
     both = np.float32(math.sqrt(n_new)) + np.float32(math.sqrt(n))
@@ -278,7 +278,7 @@ def _init_ftrl(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Center the first proximal term, with weight beta / alpha, on the initial weights."""
+    """Initialize a row's FTRL state so that regularization pulls toward the initial weights, not zero."""
     stiffness = load(hyper, h_at + 1) / load(hyper, h_at)
     for i in range(width):
         store(words, s_at + i, _ZERO - stiffness * load(words, w_at + i))

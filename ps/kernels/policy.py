@@ -1,4 +1,4 @@
-"""Per-slot table settings in the form that kernels read: learning rate, TTL, admission and initializer."""
+"""Per-feature table settings in the form that kernels read: learning rate, TTL, admission and initializer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SLOT_SHIFT = np.uint64(48)
 
 
 class SlotPolicies(NamedTuple):
-    """The settings of one table and its slots.
+    """The optimizer, TTL, initializer and admission settings of a table and of each feature slot in it.
 
     slot_policy: uint8[65536], each slot's index into ttl_s (int64[k], NEVER_S for no TTL) and hyper
         (float32[k * HYPER_WIDTH]). expires: 1 if any slot has a TTL, else 0.
@@ -45,7 +45,7 @@ class SlotPolicies(NamedTuple):
 
 @inlined
 def policy_of(policies: SlotPolicies, fid: np.uint64) -> Int:
-    """Return the index of the feature ID's slot in ttl_s and hyper."""
+    """Return the index of the TTL and hyperparameters that apply to a feature ID."""
     return np.int64(load(policies.slot_policy, np.int64(fid >> _SLOT_SHIFT)))
 
 

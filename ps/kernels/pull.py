@@ -28,7 +28,7 @@ def pull(
 ) -> Int:
     """Write each feature ID's weights to `out` (float32[n * width]), and return the number of misses.
 
-    A missing or expired row reads as its initial value, or as zeros if its slot has an admission policy.
+    A missing or expired row reads as its initial value, or as zeros if its feature has an admission policy.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP

@@ -101,10 +101,10 @@ def push_found(
     found: I64,
     missing: I64,
 ) -> Int:
-    """Update the existing rows, list the indices of missing or expired rows, and return their count.
+    """Apply gradients to the rows that exist, and return the number of feature IDs without a live row.
 
     fids: uint64[n], unique. grads: float32[n * width], each summed over counts (uint32[n]) occurrences.
-    missing: int64[n], receives the indices.
+    missing: int64[n], receives the indices of the IDs whose row is missing or expired.
     """
     n = fids.shape[0]
     groups = (n + GROUP - 1) // GROUP
@@ -180,9 +180,9 @@ def push_missing(
     capacity_rows: Int,
     removed: U64,
 ) -> None:
-    """Run admission for the fids listed in missing[:n_missing], and create and update the admitted rows.
+    """Create rows for the IDs in missing[:n_missing] that pass admission, and apply their gradients.
 
-    `removed` needs space for 2 * n_missing more fids, since each can cause one expiry and one eviction.
+    `removed` needs space for 2 * n_missing more IDs, since each can cause one expiry and one eviction.
     """
     for at in range(min(_AHEAD, n_missing)):
         prefetch_lines(t, mix64(load(fids, load(missing, at))))

@@ -16,7 +16,7 @@ _BUCKET_SHIFT = np.uint64(54)
 
 @inlined
 def bucket_of_fid(fid: np.uint64) -> np.int64:
-    """Return a feature ID's bucket: the top 10 bits of its hash, which the index and tags do not use."""
+    """Return the hash bucket (0 to 1023) that determines a feature ID's shard: the top 10 bits of its hash."""
     return np.int64(mix64(fid) >> _BUCKET_SHIFT)
 
 

@@ -28,7 +28,7 @@ _ONE = np.uint64(1)
 def copy_floats(
     target: np.ndarray, target_at: Int, source: np.ndarray, source_at: Int, n: Int
 ) -> None:
-    """target[target_at:+n] = source[source_at:+n], float32, 64 bytes at a time."""
+    """Copy n floats from source[source_at:] to target[target_at:], 64 bytes at a time."""
     done = np.int64(0)
     while done + 16 <= n:
         copy_16_floats(target, target_at + done, source, source_at + done)
@@ -51,7 +51,7 @@ def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
 
 @inlined
 def place_in_cut(t: TableArrays, row: Int) -> Int:
-    """Return the output position of a row that is part of the cut."""
+    """Return the position of a row in the output arrays of the pending snapshot."""
     at = (row >> _BITS) * CUT_WIDTH
     before = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
     place: Int = np.int64(load(t.cut, at + PLACE))
@@ -71,7 +71,7 @@ def _copy_if_waiting(t: TableArrays, layout: RowLayout, row: Int) -> None:
 
 @inlined
 def save_row(t: TableArrays, layout: RowLayout, row: Int) -> None:
-    """Copy a row out if the cut still needs it. Call this before changing or freeing the row."""
+    """Copy a row to the pending snapshot if needed (copy-on-write). Call before changing or freeing the row."""
     if load(t.counters, PENDING) > 0:
         _copy_if_waiting(t, layout, row)
 
@@ -84,7 +84,7 @@ def is_live(t: TableArrays, layout: RowLayout, row: Int) -> bool:
 
 @inlined
 def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None:
-    """Mark a row as dirty before changing it. The dirty bitmap is written once per row and epoch."""
+    """Mark a row as changed in the current sync epoch. Call this before changing the row."""
     at = row * layout.stride + layout.epoch_at
     if load(t.meta, at) != epoch:
         save_row(t, layout, row)

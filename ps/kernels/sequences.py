@@ -1,8 +1,8 @@
-"""Rows that hold the latest events of an ID, each as an entry with a time and a value of 48 bits.
+"""Kernels for history rows, which hold an ID's latest events, each as a time and a 48-bit value.
 
-A row of k entries has 5 k words of 32 bits. It begins with three words for each entry: its tick (ps.kernels.counters) and its value in
-halves of 24 bits. The orders of the entries follow (ps.event_order). The latest entry is first, and a tick of 0 ends the row.
-A row keeps the latest of a set of entries, so merging rows is commutative and idempotent.
+A row of k events has 5 k words of 32 bits. It begins with three words per event: the time in 2-second ticks,
+and the value in two 24-bit halves. The events' tie-breaking sort keys follow (ps.event_order). The latest
+event is first, and a time of 0 ends the row. Merging rows is commutative and idempotent.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _HALF = 0xFFFFFF
 
 @inlined
 def bits_at(words: U32, i: Int) -> Int:
-    """Return the value of the entry at a word."""
+    """Return the 48-bit value of the history entry that starts at words[i]."""
     return np.int64(load(words, i + 2)) << 24 | np.int64(load(words, i + 1))
 
 
@@ -37,7 +37,7 @@ def _entries(width: Int) -> Int:
 
 @inlined
 def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -> Int:
-    """Return the number of the first entry of a row that is not later than a tick and an order; `entries` if there is none."""
+    """Return the index of the newest history entry at or before (tick, order), or `entries` if none is."""
     n = np.int64(0)
     while n < entries:
         own = np.int64(load(words, at + ENTRY * n))
@@ -51,7 +51,7 @@ def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -
 
 @inlined
 def sequenced(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
-    """Return the order of a new event with its sequence number, so that it follows the row's events of the same time."""
+    """Return a sort key that places a new event after the history row's other events with the same time."""
     entries = _entries(width)
     n = _first_not_after(words, at, entries, tick, last_preceding(order))
     before = np.int64(order)
@@ -63,7 +63,7 @@ def sequenced(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
 
 @inlined
 def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) -> None:
-    """Insert an entry into the row at a word, unless it is there. The oldest entry falls out. On a tie the new one is later."""
+    """Insert an event into a history row unless it is a duplicate. A full row drops its oldest event."""
     entries = _entries(width)
     orders = at + ENTRY * entries
     place = _first_not_after(words, at, entries, tick, order)
@@ -91,7 +91,7 @@ def remember(words: U32, at: Int, width: Int, tick: Int, order: Int, bits: Int) 
 @called_with(read_only="more")
 @kernel
 def merge_sequences(rows: U32, more: U32, width: Int) -> None:
-    """Merge the entries of `more` into `rows`; both uint32[n * width]."""
+    """Merge the event histories in `more` into `rows` in place. Both are uint32[n * width]."""
     entries = _entries(width)
     for at in range(0, rows.shape[0], width):
         for n in range(entries - 1, -1, -1):

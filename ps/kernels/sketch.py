@@ -1,14 +1,14 @@
-"""A sliding count-min sketch that counts recent occurrences of a feature ID within one cache line.
+"""A sliding count-min sketch that counts recent occurrences of a feature ID with one cache line access.
 
-A fid hashes to one 64-byte line, and to one cell in each of its four groups (a blocked count-min sketch with
-conservative update: Cormode and Muthukrishnan 2005, Estan and Varghese 2002). A line holds the number of the
-period of its last use, that period's cells, and the previous period's cells. Lines are shifted or cleared
-lazily on access, so starting a new period is one increment and no call sweeps the memory.
+An ID hashes to one 64-byte cache line, and to one cell in each of its four groups (a blocked count-min sketch
+with conservative update: Cormode and Muthukrishnan 2005, Estan and Varghese 2002). Time is divided into
+periods. A line holds the period of its last use, that period's cells, and the previous period's cells. Lines
+are shifted or cleared lazily on access, so starting a new period needs no sweep over the memory.
 
 The estimate is the count of the current period plus that of the previous one. It is never too low, unless a
-cell saturates, and is too high only if other fids share all four cells. A period ends after KEY_LIMIT new
-fids (two per line) or half the time window, so lines never fill up. At the end of a full period, about 1 fid
-in 70 is overcounted with narrow cells, and 1 in 12 with wide cells, where it matters less.
+cell saturates, and is too high only if other IDs share all four cells. A period ends after KEY_LIMIT new IDs
+(two per line) or half the time window, so lines never fill up. At the end of a full period, about 1 ID in 70
+is overcounted with narrow cells, and 1 in 12 with wide cells, where it matters less.
 
 Narrow cells are uint8, in four groups of 7. Wide cells, for thresholds above 255, are uint16, in four groups
 of 3. cells (uint8[64 * lines]), wide_cells (uint16[32 * lines]) and periods (int64[8 * lines]) view the same
@@ -63,7 +63,7 @@ def _turn(clock: np.ndarray) -> None:
 
 @inlined
 def _catch_up(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) -> None:
-    """Advance a line to the current period, shifting its cells to the previous period or clearing them."""
+    """Age one cache line of the sketch: keep its counts as the previous period's, or clear them if older."""
     behind = period - load(periods, line * (LINE_BYTES // 8))
     if behind == 0:
         return
@@ -109,7 +109,7 @@ def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, val
 
 @inlined
 def _places(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
-    """Return the offsets of a fid's four current cells. The previous period's are half a line further."""
+    """Return the offsets of the four sketch counters that a hash selects for the current time period."""
     group = _WIDE_GROUP if wide else _NARROW_GROUP
     at = (line * LINE_BYTES + _HEADER_BYTES) // (2 if wide else 1)
     choice = np.int64(mixed >> _SHIFT_32)

@@ -45,15 +45,16 @@ class PredictClient(ServiceClient):
         rng: random.Random | None = None,
         receipts: bool = True,
     ) -> None:
-        """Create a client. Raises ConfigError without targets, or SpecError for an unusable file.
+        """Create a client. Raises ConfigError without targets, or SpecError for a bad token or TLS file.
 
         targets: One or more host:port addresses (a list or comma-separated), or a function that returns them
-            (cluster.admin.client.from_admin). It is called every refresh_s, and when all servers fail.
+            (cluster.admin.client.from_admin). The function is called every refresh_s, and if all servers
+            fail.
         timeout_s: The deadline for a request, including retries. rng: The source of backoff jitter.
         hedge_after_s: Also send the request to a second server after this delay; the first response wins.
         token: A token, or a file that contains it. tls: TLS settings, or None for plaintext.
-        receipts: Tell servers which responses were used, so that the others log no impressions. Disable this
-            behind a proxy that spreads one connection over several servers.
+        receipts: Tell servers which responses were used, so that unused ones are not logged as impressions.
+            Disable this behind a proxy that spreads one connection over several servers.
         """
         said = ClientToken(token)
         super().__init__(
@@ -103,7 +104,7 @@ class PredictClient(ServiceClient):
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
-        """Score candidates like predict(), but given as a mapping from each feature to its n values."""
+        """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values."""
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
         if explore is not None:

@@ -1,4 +1,4 @@
-"""Send a client's receipts to one server, in batches and off the request path (see serving.receipts)."""
+"""Report to a server, in background batches, which of its responses the client used (see serving.receipts)."""
 
 from __future__ import annotations
 
@@ -26,10 +26,9 @@ _MOST_WAITING, _BATCH = 100_000, 5_000
 
 
 class ReceiptSender:
-    """A thread-safe background sender of the receipts for one server.
+    """A thread-safe background sender of receipts, which tell one server whether its responses were used.
 
-    Requests stop announcing receipts while the server is known to log no impressions, so they cost it
-    nothing.
+    If the server logs no impressions, it needs no receipts and none are sent.
     """
 
     def __init__(self, channel: grpc.Channel, token: ClientToken, clock: Clock) -> None:
@@ -45,13 +44,13 @@ class ReceiptSender:
         self._thread: threading.Thread | None = None
 
     def new_receipt(self) -> str | None:
-        """Return the receipt for a request to announce, or None if the server needs none."""
+        """Return a new ID for reporting whether a response was used, or None if the server needs no reports."""
         if self._has_request_ids and self._takes_receipts:
             return f"{self._prefix}{next(self._numbers):x}"
         return None
 
     def record_response(self, request_id: str) -> None:
-        """Record a response's request ID. A server that writes impressions always returns one."""
+        """Note whether the server logs impressions, which it does only if its responses carry a request ID."""
         self._has_request_ids = bool(request_id)
 
     def record_reconnect(self) -> None:
@@ -59,7 +58,7 @@ class ReceiptSender:
         self._has_request_ids = self._takes_receipts = True
 
     def send(self, receipt: str, *, used: bool) -> None:
-        """Queue a receipt, and return at once."""
+        """Queue a report of whether a response was used. Does not block."""
         if not self._has_request_ids:
             return
         self._waiting.append((receipt, used))

@@ -1,4 +1,4 @@
-"""The roster, which is the changing list of servers that a client can send requests to."""
+"""The changing list of servers that a client can send requests to."""
 
 from __future__ import annotations
 

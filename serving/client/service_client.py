@@ -56,8 +56,8 @@ class RetrySettings:
 class RetryBudget:
     """A budget for retries against overloaded servers: an initial allowance plus 10 % of successes.
 
-    Without it, each rejected request would return several times, and servers that fell behind would never
-    recover. It is usable from any thread, although concurrent updates may be lost.
+    Without a budget, retries would multiply the load, and overloaded servers would never recover. Any thread
+    may use the budget, although concurrent updates may be lost.
     """
 
     MOST = 100.0
@@ -80,7 +80,7 @@ class RetryBudget:
 
 @dataclass(frozen=True, slots=True)
 class BegunCall:
-    """A request in flight. call: Its gRPC future, or None if no server is known. others: The fallbacks."""
+    """A request in flight, with its gRPC future (None if no server is known) and the servers to try next."""
 
     method: str
     request: object
@@ -109,7 +109,7 @@ class ServiceClient:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """Create a client. `connect` creates a target's Upstream; see PredictClient for other arguments."""
+        """Create a client. `connect` opens a connection to one server. See PredictClient for the rest."""
         self._timeout_s = timeout_s
         self._retry = retry or RetrySettings()
         self._hedge_after_s = hedge_after_s
@@ -148,7 +148,7 @@ class ServiceClient:
         return BegunCall(method, request, deadline_s)
 
     def _finish(self, begun: BegunCall) -> Any:
-        """Return the response to a begun request, failing over if needed. Raises like _call()."""
+        """Wait for the response to a request from _begin(), trying other servers if needed."""
         if begun.call is not None:
             try:
                 respond = self._race(begun, self._hedge_after_s or self._timeout_s)
@@ -214,7 +214,7 @@ class ServiceClient:
         return left_s
 
     def _race(self, begun: BegunCall, hedge_after_s: float) -> Any:
-        """Wait for a begun request, hedging to a second server if it takes too long."""
+        """Wait for a request in flight, and also send it to a second server if it takes too long."""
         assert begun.server is not None  # noqa: S101  # there is a call
         requested, winner = {begun.call: begun.server}, None
         try:
@@ -271,5 +271,6 @@ class ServiceClient:
     def _no_server(self) -> PredictError:
         why = self._roster.fault
         return NoReplicaError(
-            "no server is known" + ("; none is ready" if why is None else f": {why}")
+            "the client has no server to send the request to"
+            + ("; none is ready" if why is None else f": {why}")
         )

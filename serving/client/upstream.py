@@ -115,7 +115,7 @@ class Upstream:
         *,
         receipts: bool = False,
     ) -> None:
-        """Connect to a server. receipts: tell it which responses were used (serving.receipts)."""
+        """Connect to a server. If `receipts` is True, report to the server which responses were used."""
         self.target = target
         self._clock = clock
         self._token = token
@@ -185,14 +185,14 @@ class Upstream:
         return call
 
     def settle(self, call: Any, *, used: bool) -> None:
-        """Finish a call from request_soon(): cancel it if needed, and report whether its response was used."""
+        """Finish a request from request_soon(): cancel it if pending, and report whether it was used."""
         call.cancel()
         if call in self._unsettled:
             self._send_receipt(self._unsettled.pop(call), call.result() if used else None)
             self._end()
 
     def _announce(self, method: str) -> tuple[str | None, tuple[tuple[str, str], ...]]:
-        """Return the receipt of a new call, or None if it needs none, and the call's metadata."""
+        """Return a new request's receipt ID for impression logging (or None), and its gRPC metadata."""
         metadata = self._token.metadata
         if self._receipts is None or method not in _SHOWING:
             return None, metadata
@@ -200,7 +200,7 @@ class Upstream:
         return receipt, metadata if receipt is None else (*metadata, (RECEIPT_KEY, receipt))
 
     def _send_receipt(self, receipt: str | None, used: Any) -> None:
-        """Queue a call's receipt. `used` is its response, or None if the caller did not get one."""
+        """Queue a report of whether a response was used. `used` is the response, or None if unused."""
         if self._receipts is None:
             return
         if isinstance(used, pb.PredictResponse):
@@ -241,7 +241,7 @@ class Upstream:
         return failure
 
     def bench(self) -> None:
-        """Prefer other servers briefly, or until this one reports healthy if its health is unknown."""
+        """Avoid this server for a second, or until its next successful health check if it is not serving."""
         self._has_failed |= not self._is_serving
         self._benched_until_s = self._clock.monotonic_s() + _BENCHED_S
 
@@ -254,7 +254,7 @@ class Upstream:
             self.close()
 
     def close(self) -> None:
-        """Send the last receipts, and close the connection; calls in flight fail."""
+        """Send any pending usage reports (receipts), and close the connection. Requests in flight fail."""
         with self._lock:
             self._closed = True
         if self._receipts is not None:
@@ -265,7 +265,9 @@ class Upstream:
     def _begin(self) -> None:
         with self._lock:
             if self._closed:
-                raise NoReplicaError("the server was removed from the list", self.target)
+                raise NoReplicaError(
+                    "the server was removed from the client's list of servers", self.target
+                )
             self._in_flight += 1
 
     def _end(self) -> None:

@@ -33,4 +33,6 @@ def explore_of(message: pb.Explore) -> Explore:
                 return Explore(EpsilonGreedy(message.epsilon_greedy.epsilon), places)
     except ConfigError as error:
         raise BadRequestError(f"explore: {error}") from error
-    raise BadRequestError("explore has no policy; send thompson, ucb or epsilon_greedy")
+    raise BadRequestError(
+        "the request's `explore` field specifies no policy; set thompson, ucb or epsilon_greedy"
+    )

@@ -93,9 +93,9 @@ class Explore:
 class Slate:
     """The k candidates chosen to be shown, in display order. All arrays have length k.
 
-    candidates: Their distinct indices in the request. scores: The probabilities by which they were chosen.
-    propensities: The probability of each choice, given those above it. greedy, greedy_scores: Whether the
-        best remaining prediction was chosen, and that prediction. These two are empty in a client.
+    candidates: Their distinct indices in the request. scores: The scores that the policy ranked them by.
+    propensities: The probability of each choice, given the earlier positions. greedy: Whether the choice had
+        the best remaining prediction. greedy_scores: That prediction. Clients get neither greedy array.
     """
 
     candidates: I64
@@ -106,9 +106,9 @@ class Slate:
 
 
 def choose(explore: Explore, logits: F64, deviations: F64, request_id: str) -> Slate:
-    """Choose a slate from candidates with these log odds and unshared standard deviations (float64[n]).
+    """Choose the candidates to show, given their log odds and standard deviations (float64[n] each).
 
-    The same arguments always give the same slate.
+    `request_id` seeds the random draws, so the same arguments always give the same slate.
     """
     n = len(logits)
     places = min(explore.places, n)
@@ -147,7 +147,7 @@ def choose(explore: Explore, logits: F64, deviations: F64, request_id: str) -> S
 
 
 class _Wins:
-    """Computes the probability that a candidate's sample is the best among the remaining candidates."""
+    """Computes Thompson sampling propensities: the chance that a candidate draws the best remaining score."""
 
     def __init__(self, means: F64, deviations: F64, places: int) -> None:
         worst, best = means - _FAR * deviations, means + _FAR * deviations

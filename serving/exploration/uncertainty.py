@@ -1,4 +1,4 @@
-"""The uncertainty of a prediction: the posterior of its log odds, based on each weight's evidence."""
+"""Estimate a prediction's uncertainty from the amount of training data behind each linear weight."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Uncertainty(NamedTuple):
-    """The standard deviations of n log odds (float64[n]): in total, and without the part all examples share."""
+    """The standard deviations of n log odds: in total, and from only the features that vary by example."""
 
     deviations: F64
     own: F64
@@ -33,7 +33,7 @@ def uncertainty(
     stores: Mapping[str, StoreFactory],
     source: WeightSource,
 ) -> Uncertainty | None:
-    """Return the uncertainty of the examples in `inputs`, or None if the replica keeps no evidence.
+    """Return the uncertainty of each example's log odds, or None if `serve.uncertainty` is off.
 
     Only the linear weights are covered, since many examples train the embeddings and layers. The weights are
     treated as independent, each with variance 1 / (1 / prior + evidence) (Chapelle and Li 2011, algorithm 3),

@@ -16,7 +16,7 @@ _LOW_HALF = 0xFFFFFFFF
 def _fid(
     body: U8, kind: Int, word: Int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
-    """Return the feature ID of one request value, and whether the value needs the slow path instead."""
+    """Return the feature ID of one request value, and whether Python code must compute it instead."""
     if kind == INTEGER:
         return prefix | integer_identity(np.uint64(word)), False
     if kind == TEXT:
@@ -85,13 +85,13 @@ def read_features(
     order: I64,
     fids: U64,
 ) -> int:
-    """Parse a request with read_cells() and compute its feature IDs, those of context features first.
+    """Parse a serialized request and compute its feature IDs, with the context features first.
 
-    Returns the number of context features, REJECTED if read_cells() fails, or UNUSUAL if a value needs the
-    slow path (such as a string over 240 bytes). columns, prefixes: Each feature's column and slot prefix.
-    missing: The identity of a missing value. aliases: See fids_of_texts. order: int64[features], set to the
-        output order. fids: uint64[>= features * size], one per context feature, then `size` per other
-        feature.
+    Returns the number of context features, REJECTED if parsing fails, or UNUSUAL if Python code must handle a
+    value, such as a string over 240 bytes.
+    columns, prefixes: Each feature's column and ID prefix. missing: The ID bits of a missing value.
+    aliases: See fids_of_texts(). order: int64[features], receives the output order of the features.
+    fids: uint64[>= features * size], receives one ID per context feature, then one per candidate and feature.
     """
     if not read_cells(body, outline, names, starts, kinds, words, origins):
         return REJECTED
@@ -118,7 +118,7 @@ def read_few_features(
     order: I64,
     fids: U64,
 ) -> int:
-    """Run read_features() without releasing the GIL, for at most BRIEF values."""
+    """Run read_features() without releasing the GIL, which is faster for small requests."""
     return read_features(
         body,
         outline,

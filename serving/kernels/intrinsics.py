@@ -1,7 +1,7 @@
-"""LLVM intrinsics for shared rows: atomic loads and stores, fences, and a SIMD match over an index line.
+"""LLVM intrinsics for rows in shared memory: atomic loads and stores, memory fences and SIMD index search.
 
 On x86, the atomic accesses are plain moves that only stop the compiler from reordering other accesses. On
-other CPUs, they also emit the memory barriers that the protocol needs.
+other CPUs, they also emit the memory barriers that lock-free reads need.
 """
 
 from __future__ import annotations
@@ -68,9 +68,10 @@ def fence_release(typingctx: Any) -> Any:
 
 @intrinsic
 def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: Any) -> Any:
-    """Match the 8 uint64 at entries[index:+8]. Set bit k if entry k & mask == wanted, bit 8 + k if it is 0.
+    """Compare 8 index entries at once. Set result bit k if entry k & mask == wanted, and bit 8 + k if it is
+    0.
 
-    `index` must be a multiple of 8, and the array must be aligned to 64 bytes.
+    `index` is the first entry's offset and must be a multiple of 8. The array must be aligned to 64 bytes.
     """
     sig = types.int64(entries, types.int64, types.uint64, types.uint64)
 

@@ -1,14 +1,14 @@
 """The shared-memory layout of a serving table that many processes read (docs/adr/0036).
 
-A row has `stride` 32-bit words: fid (2 words) | last_seen_s, if rows expire | encoded weights. It is written
-to a storage slot that no index entry references, and is immutable while an entry references it.
+A row has `stride` 32-bit words: feature ID (2 words) | last_seen_s, if rows expire | encoded weights. A row
+is written to an unused storage slot, and is immutable while an index entry references it.
 
-The index consists of cache lines of eight 64-bit entries. A fid's entry is in its home line or a following
-line, up to the first line with a never-used entry. An entry is version (16 bits) | tag (16) | slot (32).
-Entry 0 was never used, and slot 0 marks a removed fid.
+The index is a hash table with linear probing over cache lines of eight 64-bit entries. A lookup starts at the
+ID's home line and stops at the first line with a never-used entry, whose value is 0. An entry is version (16
+bits) | hash tag (16) | storage slot (32). Slot 0 marks a removed ID.
 
-The index has two areas. header[INDEX] holds the active area and its line count in a single word. A larger
-index is built in the other area first.
+The index is double-buffered in two areas, so that a larger index can be built during reads. header[INDEX]
+holds the active area and its line count in a single word.
 """
 
 from __future__ import annotations
@@ -85,26 +85,26 @@ class RowFormat(NamedTuple):
 
 @inlined
 def area_of(arrays: RowArrays, word: Int) -> Int:
-    """Return the offset of the index area that `word`, a value of header[INDEX], selects."""
+    """Return the offset of the active one of the two index buffers, given the value of header[INDEX]."""
     area: Int = (word >> LINES_BITS & 1) * (arrays.entries.shape[0] // 2)
     return area
 
 
 @inlined
 def hash_of(arrays: RowArrays, fid: np.uint64) -> np.uint64:
-    """Return the salted 64-bit hash that determines a feature ID's home line and tag."""
+    """Return the salted 64-bit hash that determines a feature ID's position in the index."""
     return mix64(fid ^ np.uint64(load(arrays.header, SALT)))
 
 
 @inlined
 def home_of(mixed: np.uint64, lines: Int) -> Int:
-    """Return the index line where a lookup starts, from the low half of the hash (Lemire 2019)."""
+    """Return the index bucket where a lookup starts, from the low half of the hash (Lemire 2019)."""
     return np.int64(((mixed & _SLOT_BITS) * np.uint64(lines)) >> _SHIFT_32)
 
 
 @inlined
 def tag_of(mixed: np.uint64) -> np.uint64:
-    """Return the nonzero tag for a hash, shifted to its position in an index entry."""
+    """Return the nonzero 16-bit fingerprint of a hash, shifted to its position in an index entry."""
     return max(mixed & TAG_BITS, _LEAST_TAG)
 
 

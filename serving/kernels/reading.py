@@ -1,10 +1,10 @@
 """Lock-free row reads that see each row either before or after a concurrent write by any process.
 
 A reader copies a row and then rereads its index entry. If the entry is unchanged, the copy is valid, because
-a slot is only written while no entry references it. Otherwise the reader retries. Entry versions wrap after
-2^16 writes, so the reader also retries if too many writes happen while it reads a group.
+writers never modify a row that the index references. Otherwise the reader retries. The entries' version
+numbers wrap after 2^16 writes, so the reader also retries if too many writes happen during its read.
 
-Readers write no shared state, so a crashed reader blocks nobody. They never see a writer's partial work.
+Readers write no shared state, so a crashed reader blocks no other process.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _read_slot(
     out: F32,
     at: Int,
 ) -> Int:
-    """Copy the row that an entry references, and report whether it belongs to `fid` and stayed unchanged."""
+    """Copy the row that an index entry references, and return whether it is valid, expired or outdated."""
     slot = slot_of(entry)
     result = _OTHER
     if fid_in(arrays, form, slot) == fid:
@@ -136,11 +136,11 @@ def _prefetch_row(arrays: RowArrays, form: RowFormat, entry: np.uint64) -> None:
 def _match_group(
     arrays: RowArrays, form: RowFormat, word: Int, begin: Int, end: Int, homes: I64, entries: U64
 ) -> None:
-    """Run stage 2: find each fid's index entry and prefetch its row.
+    """Find the index entries of a group of feature IDs, and prefetch their rows.
 
-    `homes` changes from home line offsets to entry offsets (-1 if absent), and `entries` from tags to
-    entries. The tail of `homes` lists the fids whose lines were full so far; each round probes their next
-    line.
+    On input, `homes` holds each ID's first bucket offset, and `entries` its hash tag. On output, they hold
+    each entry's offset (-1 if absent) and value. The tail of `homes` is scratch for the IDs that need further
+    probing.
     """
     lines = word & LINES_MASK
     first = area_of(arrays, word)
@@ -298,7 +298,7 @@ def read_few(
     homes: I64,
     entries: U64,
 ) -> Int:
-    """Run read() without releasing the GIL, for at most BRIEF feature IDs."""
+    """Run read() without releasing the GIL, which is faster for small inputs."""
     return read(
         header,
         index,

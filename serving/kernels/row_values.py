@@ -38,7 +38,7 @@ class ReadRules(NamedTuple):
 
 @inlined
 def decode_row(arrays: RowArrays, form: RowFormat, slot: Int, out: F32, at: Int) -> None:
-    """Copy a row's weights to out[at:+width], as float32."""
+    """Decode a row's stored weights to float32, and write them to out[at:at + width]."""
     source = slot * form.stride + form.weights_at
     if form.encoding == FLOAT32:
         copy_floats(out, at, arrays.floats, source, form.width)

@@ -20,10 +20,10 @@ _SLOT_SHIFT = np.uint64(48)
 def changed_fids(
     arrays: RowArrays, form: RowFormat, word: Int, slot: Int, seen: U64, out: U64
 ) -> Int:
-    """Write the fids of a feature slot whose index entries differ from `seen`, and return their count.
+    """Write one feature's IDs whose rows changed since the last scan to `out`, and return their count.
 
-    Updates `seen`. word: header[INDEX]. seen, out: One element per index entry. An entry that changes during
-    the scan is left for the next scan.
+    slot: The feature's slot number. word: header[INDEX]. seen: A copy of the index from the last scan, which
+        is updated. An index entry that changes during the scan is left for the next scan.
     """
     area, found = area_of(arrays, word), np.int64(0)
     for line in range(0, seen.shape[0], PLACES):

@@ -1,8 +1,8 @@
-"""Kernels that parse a serialized PredictRequest into a table of candidates by input columns.
+"""Kernels that parse a serialized PredictRequest into a table with one value per candidate and column.
 
-On any unexpected input they fail without giving a reason. The caller then uses the regular protobuf decoder,
-which reports the error. So they need not support all of protobuf, but must agree with it on the input they
-accept. A field tag is number * 8 + wire type, where type 0 is a varint and type 2 is length-delimited
+The kernels support only a subset of protobuf, and fail without a reason on other input. The caller then falls
+back to the regular protobuf decoder, which must agree with the kernels on all input that they accept. A field
+tag is number * 8 + wire type, where type 0 is a varint and type 2 is length-delimited
 (https://protobuf.dev/programming-guides/encoding).
 """
 
@@ -210,7 +210,7 @@ def _column_of(body: U8, begin: Int, end: Int, names: U8, starts: I32, guess: In
 
 @inlined
 def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, cell: Int) -> bool:
-    """Parse the `size` values that follow a packed column's name into the cells that start at `cell`."""
+    """Parse the `size` values of a packed column into kinds[cell:] and words[cell:]. Return False on error."""
     if at >= end:
         return False
     tag = body[at]
@@ -252,7 +252,7 @@ def _read_column(body: U8, at: Int, end: Int, size: Int, kinds: U8, words: I64, 
 def _read_entry(
     body: U8, at: Int, end: Int, names: U8, starts: I32, guess: Int
 ) -> tuple[Int, Int, Int]:
-    """Parse a name-to-value map entry into (column, cell type, word). The column is -1 on failure."""
+    """Parse one feature of a protobuf map into (column, value type, value bits). The column is -1 on error."""
     rejected = np.int64(-1), np.int64(0), np.int64(0)
     if at >= end or body[at] != 0x0A:
         return rejected

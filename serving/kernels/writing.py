@@ -1,8 +1,8 @@
 """Kernels that write serving rows under concurrent readers. Each change is published by one 64-bit store.
 
-A row is written to an unreferenced slot. Its index entry is then pointed at that slot, and the old slot is
-freed. If the writer crashes at any point, it only leaks slots, which readers cannot see. Only one writer may
-run at a time.
+The writer copies a row to an unused storage slot, points the row's index entry at that slot, and frees the
+old slot. If the writer crashes at any point, it only leaks slots, which readers cannot see. Only one writer
+may run at a time.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _LOW_32 = np.uint64(0xFFFF_FFFF)
 def _prefetch(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fids: U64, ahead: Int
 ) -> None:
-    """Prefetch the index line of an upcoming fid, and the row of a nearer one."""
+    """Prefetch the index buckets and rows of feature IDs that are about to be written."""
     if ahead < fids.shape[0]:
         home = home_of(hash_of(arrays, load(fids, ahead)), lines)
         prefetch_line(arrays.entries, area + home * PLACES)
@@ -73,7 +73,7 @@ def _prefetch(
 def _find(
     arrays: RowArrays, form: RowFormat, area: Int, lines: Int, fid: np.uint64, mixed: np.uint64
 ) -> Int:
-    """Return the index position of the fid's entry, or -1 - (insert position) if it has none."""
+    """Return the position of a feature ID's index entry, or -1 - (insert position) if it has none."""
     tag = tag_of(mixed)
     line = home_of(mixed, lines)
     free = np.int64(-1)
@@ -116,7 +116,7 @@ def _write_key(arrays: RowArrays, form: RowFormat, slot: Int, key: np.uint64) ->
 
 @inlined
 def _free_slot(arrays: RowArrays, form: RowFormat, slot: Int) -> None:
-    """Put a slot on the free list, after making the change of its index entry visible to readers."""
+    """Put a row's storage slot on the free list, after a memory fence that publishes its removal."""
     fence_release()
     _write_key(arrays, form, slot, np.uint64(load(arrays.header, FREE_SLOT)))
     store(arrays.header, FREE_SLOT, slot)
@@ -124,7 +124,7 @@ def _free_slot(arrays: RowArrays, form: RowFormat, slot: Int) -> None:
 
 @inlined
 def _count_write(arrays: RowArrays) -> Int:
-    """Increment the write count and return it as the next entry's version. Readers must see it first."""
+    """Increment the table's write counter, and return the new value as the version of the next index entry."""
     writes: Int = load(arrays.header, WRITES) + 1
     store_release(arrays.header, WRITES, writes)
     return writes
@@ -141,7 +141,7 @@ def upsert(
     most_used: Int,
     capacity_rows: Int,
 ) -> Int:
-    """Write the rows of fids[begin:]. Return the index reached, which is less than n if space ran out.
+    """Insert or update the rows of fids[begin:]. Return len(fids), or the first index that did not fit.
 
     encoded: Each row's encoded weights, in whole words. most_used: The maximum number of used index entries.
     """
@@ -201,9 +201,9 @@ def remove(arrays: RowArrays, form: RowFormat, fids: U64) -> None:
 
 @kernel
 def rebuild_index(arrays: RowArrays, form: RowFormat, lines: Int) -> None:
-    """Build an index with `lines` lines in the inactive area, which must be zeroed, and switch to it.
+    """Rebuild the index with `lines` buckets in the spare buffer, which must be zeroed, and activate it.
 
-    Home lines increase with the hash, so both areas are accessed sequentially.
+    Bucket numbers increase with the hash, so both buffers are accessed sequentially.
     """
     word = load(arrays.header, INDEX)
     old_lines, old_area = word & LINES_MASK, area_of(arrays, word)

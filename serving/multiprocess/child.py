@@ -62,9 +62,9 @@ _POLL_S = 0.1
 class ServingProcessSpec:
     """The configuration of a request-serving process, apart from the weights.
 
-    name: The model's name in requests. model: Its name in blocks. tables: Factories for the row stores.
+    name: The model's name in requests. model: Its name in model updates. tables: Row store factories.
     config: The server settings, with a shared port. orphaned_s: How long to keep serving after the parent
-        process dies, unless a successor takes over.
+        process dies, unless a new replica takes over the port.
     """
 
     features: FeatureSpec
@@ -98,9 +98,9 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
 
 
 def respond(channel: ProcessChannel, spec: ServingProcessSpec) -> None:
-    """Serve requests until the parent process, which applies blocks, sends a stop over `channel`.
+    """Serve requests in a child process until the parent process sends a Stop message over `channel`.
 
-    If the parent dies, keep serving the current weights until a successor is serving, for at most
+    If the parent dies, keep serving the current weights until a new replica takes over the port, for at most
     spec.orphaned_s.
     """
     parent = channel.maker
@@ -137,10 +137,10 @@ def _obey(
     server: PredictServer,
     written: queue.SimpleQueue[str | None],
 ) -> None:
-    """Handle the parent's messages until a stop. Raises EOFError or OSError if it dies, or ServerStartError.
+    """Handle the parent's messages until Stop. Raises ServerStartError, or EOFError or OSError if it dies.
 
-    Listening starts only with the first model. Otherwise Linux would send connections here while other
-    processes could serve them.
+    The server starts listening only once it has a model. Otherwise Linux would route connections to this
+    process before it can serve them.
     """
     rows, files = AttachedRows(), dict[int, int]()
     while True:
@@ -172,7 +172,7 @@ def _count(channel: ProcessChannel, server: PredictServer) -> None:
 
 
 def _outlive(server: PredictServer, spec: ServingProcessSpec, parent: int) -> None:
-    """Keep serving after the parent's death until a successor serves or time runs out, then shut down."""
+    """Keep serving after the parent process dies, until a new replica takes over or a timeout passes."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
     clock = SystemClock()
     until_s = clock.monotonic_s() + spec.orphaned_s

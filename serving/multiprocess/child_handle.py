@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ServingProcess:
-    """A request-serving process. known: The shared-memory segments it has received. reported: The last
-    shard set sent to it. heard_s: The stopwatch time of its last message, or None while one is being handled.
+    """The parent's record of a child. known: The shared-memory segments it has received. reported: The model
+    shards last sent to it. heard_s: The time of its last message, or None while a message is being handled.
     """
 
     pid: int
@@ -31,7 +31,7 @@ class ServingProcess:
     heard_s: float | None = None
 
     def give(self, newest: ShardSet, parcel: Parcel, files: Mapping[int, int]) -> bool:
-        """Send a shard set and its new memory segments. Return False if it would block. Raises OSError."""
+        """Send the newest model shards to the process. Return False if sending would block. Raises OSError."""
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]

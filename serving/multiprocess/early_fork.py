@@ -1,7 +1,7 @@
-"""Fork the fork server at process start, so that it shares the interpreter and libraries with its parent.
+"""Create the fork server at process start, so that it shares loaded libraries with its parent.
 
-A freshly started one takes about 60 MB more. Forking is only safe before anything else runs, because threads
-and gRPC do not survive a fork.
+Starting the fork server as a new interpreter takes about 60 MB more. Forking is only safe before anything
+else runs, because threads and gRPC do not survive a fork.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class ForkedProcess:
 
 
 def fork_early() -> bool:
-    """Fork a fork server for this process's next ForkClient, and return whether that was safe.
+    """Create a fork server for later use by a ForkClient. Return False if other threads make forking unsafe.
 
     Call this first in a command that will serve from several processes. If it returns False, the ForkClient
-    starts a fresh fork server instead.
+    starts the fork server as a new interpreter instead.
     """
     if not _is_alone():
         return False
@@ -87,7 +87,7 @@ def _is_alone() -> bool:
 
 
 def _serve(end: socket.socket) -> NoReturn:
-    """Run the fork server, keeping only the parent's memory and standard error."""
+    """Run the fork server in the forked child, after closing all inherited files except standard error."""
     try:
         os.setsid()
         nothing = os.open(os.devnull, os.O_RDWR)

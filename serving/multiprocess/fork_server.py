@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 def serve(channel: ProcessChannel | None = None) -> None:
-    """Warm up for the spec that the parent sends, then fork a serving process on each request."""
+    """Warm up the model that the parent process describes, then fork a serving process on each request."""
     pa.set_memory_pool(pa.system_memory_pool())  # Arrow's own pool takes 4 MB for the first byte
     specs: list[ServingProcessSpec] = []
 

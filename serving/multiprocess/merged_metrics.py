@@ -41,7 +41,7 @@ class MergedMetrics:
             self._running[process] = counted
 
     def end(self, process: int) -> None:
-        """Retain the totals of an exited process, so that its number can be reused."""
+        """Add an exited child process's counters to the permanent totals."""
         with self._adding:
             self._ended.update(self._running.pop(process, Counter()))
 

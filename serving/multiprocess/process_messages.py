@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SharedSegments:
-    """Announces the attached shared-memory files by their numbers, which a later ServedSet refers to."""
+    """A message that passes shared-memory files to a serving process, with the numbers that identify them."""
 
     numbers: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True)
 class ServedSet:
-    """Tells a serving process to serve these shards from now on."""
+    """A message that tells a serving process to serve these model shards from now on."""
 
     shards: Sequence[SharedShard]
 

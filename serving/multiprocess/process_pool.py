@@ -1,7 +1,7 @@
-"""A multi-process Predict server: this process maintains the rows, and its children serve one port.
+"""A multi-process Predict server: this process updates the embeddings, and its children serve one port.
 
-All processes map the same memory, so the rows are stored once. A child that dies or hangs is replaced. If
-this process dies, the children keep serving until a successor takes over (docs/adr/0055).
+All processes map the same memory, so the embeddings are stored once. A child that dies or hangs is replaced.
+If this process dies, the children keep serving until a new replica takes over (docs/adr/0055).
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ _END_S = 2.0
 
 @dataclass(slots=True)
 class _Instance:
-    """The slot for one request-serving process. `process` is None before it starts and after it stops.
+    """The state of one supervised serving process across restarts. `process` is None while none is running.
 
-    has_begun: A process has started here before. has_finished: The last one finished all its requests.
+    has_begun: A process has started at least once. has_finished: The last one finished all its requests.
     """
 
     number: int
@@ -259,7 +259,7 @@ class MultiprocessServer:
     # Each process slot has its own supervising thread.
 
     def _keep(self, instance: _Instance) -> None:
-        """Keep a process running in one slot until shutdown."""
+        """Run one serving process, and restart it with backoff whenever it exits, until shutdown."""
         failures = 0
         while True:
             begun_s = self._clock.monotonic_s()
@@ -364,12 +364,12 @@ class MultiprocessServer:
             self._changed.notify_all()
 
     def _behind(self) -> list[ServingProcess]:
-        """Return the processes that do not have the newest shard set."""
+        """Return the serving processes that have not received the newest model version."""
         running = [instance.process for instance in self._instances if instance.process]
         return [one for one in running if one.reported is not self._newest]
 
     def _report(self) -> None:
-        """Send the newest shard set to every process, skipping sets that have already been replaced."""
+        """Send each new model version to every serving process, skipping versions that are already outdated."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._stopping or self._behind())

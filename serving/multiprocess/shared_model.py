@@ -1,4 +1,4 @@
-"""Share a model between processes: rows through shared memory, and the rest in one message per block."""
+"""Share a model between processes: embeddings through shared memory, and dense weights through messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SharedRows:
-    """The shared rows of one table of one shard. `memory` is the number of their RowMemory."""
+    """A reference to one shard's embedding table in shared memory. `memory` identifies the memory segment."""
 
     table: ServingTable
     memory: int
@@ -27,7 +27,7 @@ class SharedRows:
 
 @dataclass(frozen=True, slots=True)
 class SharedShard:
-    """One shard as of its last complete block, in shareable form; see ReplicaShard."""
+    """One shard's tables, dense weights and version, in a form that can be sent to another process."""
 
     rows: Mapping[str, SharedRows]
     dense: Mapping[str, F32]
@@ -35,9 +35,9 @@ class SharedShard:
 
 
 def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
-    """Describe a complete shard set for other processes, and return its file descriptors by memory number.
+    """Return a picklable description of the model shards, and their shared-memory file descriptors by ID.
 
-    The set keeps ownership of the descriptors. Raises TypeError if a table is not in shared memory.
+    The caller must not close the descriptors. Raises TypeError if a table is not in shared memory.
     """
     reported: list[SharedShard] = []
     files: dict[int, int] = {}
@@ -53,13 +53,13 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
 
 
 class AttachedRows:
-    """Mappings of the rows that another process writes, kept while the newest shard set uses them."""
+    """The shared-memory embedding tables that a serving process has mapped. Unused tables are unmapped."""
 
     def __init__(self) -> None:
         self._readers: dict[int, RowReader] = {}
 
     def shard_set(self, reported: list[SharedShard], files: Mapping[int, int]) -> ShardSet:
-        """Build a shard set from the output of shared(). `files` must include all new memory segments."""
+        """Map the model shards that the parent process described. `files` must include all new segments."""
         readers: dict[int, RowReader] = {}
         shards: list[ReplicaShard] = []
         stores: dict[str, TableStores] = {}

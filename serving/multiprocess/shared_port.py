@@ -1,4 +1,4 @@
-"""A port shared by one replica's processes, and the way orphaned processes detect their successor.
+"""A port shared by one replica's processes, and a way for orphaned processes to detect a new replica on it.
 
 Linux spreads connections over all SO_REUSEPORT listeners on a port. The port must therefore be exclusive to
 one replica, or another replica would receive its requests.
@@ -21,8 +21,8 @@ _BACKLOG = 1_024
 class SharedPort:
     """Reserves a port for the processes of one replica for the lifetime of this process.
 
-    It holds an exclusive abstract socket name. A listener on that name signals that the replica's processes
-    are serving the port.
+    The reservation is an abstract Unix socket named after the port. Listening on that socket signals that the
+    replica is serving.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -55,7 +55,7 @@ class SharedPort:
             ) from error
 
     def announce(self) -> None:
-        """Signal that this replica is serving, so that its predecessor's orphaned processes can exit."""
+        """Signal that this replica is serving, so that processes left over from a crashed replica can exit."""
         self._name.listen(_BACKLOG)
 
     def release(self) -> None:
@@ -68,7 +68,7 @@ class SharedPort:
 def is_served(host: str, port: int, *, not_by: int = 0) -> bool:
     """Return whether a replica has announced that it is serving a port.
 
-    not_by: The ID of a dying process to ignore. It keeps its name briefly after its channels close.
+    not_by: The ID of a process to ignore, because a dying process can briefly still appear to be serving.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as requesting:
         requesting.setblocking(False)

@@ -35,9 +35,9 @@ _MISSING = np.uint64(MISSING_IDENTITY)
 
 
 class WireRequest(NamedTuple):
-    """A valid PredictRequest whose values were parsed into cells by serving.kernels.wire.
+    """A valid PredictRequest that the fast path has parsed into arrays.
 
-    event_ts_us: None if not given. order, shared, fids: Its categorical features (serving.kernels.ids).
+    event_ts_us: None if not given. order, shared, fids: The categorical features; see read_features().
     """
 
     body: bytes
@@ -60,7 +60,8 @@ class WireRequest(NamedTuple):
 class RequestFeatures(NamedTuple):
     """The features of a request's n candidates, with one feature ID per field.
 
-    order, shared: As in model.candidates. fids: uint64[shared + others * n]. numbers: float32[n, width].
+    order: The field numbers, with the `shared` context fields first. fids: uint64[shared + others * n].
+    numbers: float32[n, width], the dense inputs.
     """
 
     size: int
@@ -70,7 +71,7 @@ class RequestFeatures(NamedTuple):
     numbers: F32
 
     def ids(self, number: int) -> U64:
-        """Return the IDs of the layout's field `number`: one shared ID, or one per candidate."""
+        """Return the feature IDs of field `number`: one ID for a context field, or else one per candidate."""
         at = self.order.tolist().index(number)
         if at < self.shared:
             return self.fids[at : at + 1]
@@ -103,7 +104,7 @@ class FastPathReader:
         )
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
-        """Parse a request into cells if possible, or else into a message. Raises protobuf's DecodeError."""
+        """Parse a request on the fast path if possible, or else with protobuf. Raises protobuf's DecodeError."""
         return self._read(body) or decoded(pb.PredictRequest, body)
 
     def rehearsals(self) -> list[bytes]:
@@ -176,7 +177,7 @@ class FastPathReader:
 
 
 class _Plain(NamedTuple):
-    """The categorical features, for read_features()."""
+    """The column index and ID prefix of each categorical feature, and the aliases of missing values."""
 
     columns: I64
     prefixes: U64
@@ -184,7 +185,7 @@ class _Plain(NamedTuple):
 
 
 class _Features:
-    """Extracts features from parsed cells: plain IDs with one kernel, and others with their extract()."""
+    """Extracts the model's features from a request that the fast path has parsed."""
 
     def __init__(self, spec: FeatureSpec) -> None:
         self.columns = spec.columns
@@ -223,7 +224,7 @@ class _Features:
     def _with_others(
         self, found: RequestFeatures, request: WireRequest, event_ts_us: int
     ) -> RequestFeatures | None:
-        """Add the features that are not plain IDs, or return None if a value needs the general path."""
+        """Add the numeric and derived features. Return None if the general parser must handle the request."""
         size = found.size
         # Columns in which the candidates differ.
         origins = request.origins.tolist()
@@ -264,9 +265,9 @@ def _repeated(column: FidColumn, size: int) -> FidColumn:
 
 
 class _CellRows(InputRows):
-    """Parsed cells presented as extraction rows: either `rows` candidates or the one shared row.
+    """A parsed request's values as input to feature extraction: either all candidates or the shared context.
 
-    is_odd: Set if a numeric feature received a string, which only the general path can parse.
+    is_odd: Set if a numeric feature received a string, which the fast path cannot parse.
     """
 
     def __init__(

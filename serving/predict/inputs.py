@@ -37,9 +37,9 @@ _ARROW: dict[str, pa.DataType] = {
 class InputField:
     """One input column of a request.
 
-    kind: How the model uses it. multi_valued: It may have several values per example. required: It has no
-        default. features: The differently named features and computed columns that read it. size: Its length,
-        if it is a vector.
+    kind: How the model uses the column. multi_valued: Whether an example may have several values.
+    required: Whether the column has no default. size: The length of a vector column.
+    features: The features and computed columns that read this column under another name.
     """
 
     name: str
@@ -77,7 +77,7 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
 
 
 def column_of(sent: str, values: Sequence[object] | np.ndarray[Any, Any]) -> Column:
-    """Build a column with one value per example, of one of TYPES. None is a missing value."""
+    """Build an Arrow column of the type `sent` (see TYPES) from one value per example. None means missing."""
     column: Column = pa.array(values, _ARROW[sent])
     return column
 

@@ -122,10 +122,11 @@ class Predictor:
         return self.with_known(found, batch)
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
-        """Return each feature's contribution to the first candidate's logit. The rest complete its slate.
+        """Return each feature's contribution to the first candidate's logit. Other candidates form its slate.
 
-        label: The label of a multi-task model (default: the first). Raises like predict(), or BadRequestError
-            for an unknown label or for several candidates if the model ignores slates.
+        label: The label to explain in a multi-task model (default: the first). Raises like predict(), or
+            BadRequestError for an unknown label, or for several candidates if the model has no slate
+            features.
         """
         if query.size != 1 and not self.depends_on_slate:
             raise BadRequestError(f"Explain takes one candidate, but the request has {query.size}")
@@ -189,7 +190,7 @@ class Predictor:
         return examples.enriched()
 
     def pull(self, fids: Mapping[str, U64]) -> Mapping[str, F32]:
-        """Read rows by table. Raises NotReadyError."""
+        """Return the rows of the given feature IDs, by table. Raises NotReadyError."""
         return self.weights.read(fids).rows
 
     def with_known(self, found: Prediction, batch: Batch) -> Prediction:
@@ -208,7 +209,7 @@ class Predictor:
             return self._prediction(model, model.forward(inputs), weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
-        """Fill in a batch's stateful features and score it. See completed() and predict_batch()."""
+        """Fill in a batch's statistics, histories and attributes, and then score each example."""
         return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:

@@ -54,7 +54,7 @@ class Query:
 class QueryRules:
     """The allowed fields and size limits of a request.
 
-    also: Optional columns, namely statistics and other served models' inputs, which are kept for impressions.
+    also: Extra columns that are accepted and logged with impressions: statistics and other models' inputs.
     """
 
     fields: Mapping[str, InputField]
@@ -80,7 +80,8 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
     twice = next((name for name in candidates if name in context), None)
     if twice is not None:
         raise FeatureValueError(
-            twice, "appears in both the context and the candidates; send it in only one"
+            twice,
+            "this feature appears in both the context and the candidates; send it in only one of them",
         )
     for name in rules.fields:
         if name not in context and name not in candidates:
@@ -160,7 +161,9 @@ class _Reader:
         return self._columns(packed.context), self._columns(packed.candidates), size
 
     def _knows(self, name: str, candidate: int | None) -> bool:
-        """Return whether a column is known. Raises FeatureValueError unless unknown ones are ignored."""
+        """Return whether the model accepts a column. Raises FeatureValueError if not, unless told to ignore
+        it.
+        """
         if name in self._fields or name in self._also:
             return True
         if self._ignore_unknown:
@@ -189,7 +192,9 @@ class _Reader:
                 arm = value.WhichOneof("kind")
                 if arm is None:
                     raise FeatureValueError(
-                        name, "has no value; omit a feature if it is missing", None if shared else i
+                        name,
+                        "the feature was sent without a value; omit a feature if it is missing",
+                        None if shared else i,
                     )
                 gathered.put(i, arm, getattr(value, arm))
         return {name: gathered.column() for name, gathered in found.items()}
@@ -198,7 +203,10 @@ class _Reader:
         out: dict[str, Column] = {}
         for column in columns:
             if column.name in out:
-                raise FeatureValueError(column.name, "appears in two columns; send it only once")
+                raise FeatureValueError(
+                    column.name,
+                    "the feature appears in two columns of the request; send it only once",
+                )
             if self._knows(column.name, None):
                 out[column.name] = _unpacked(column)
         return out

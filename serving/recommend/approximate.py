@@ -25,7 +25,7 @@ _SAMPLE = 40
 
 
 class IvfIndex:
-    """An IVF index of a catalog's first len() positions, including free ones. One writer, many readers."""
+    """An inverted-file (IVF) index for approximate top-k search of the catalog. One writer, many readers."""
 
     def __init__(self, items: Items) -> None:
         """Train the clusters on the items, without adding any yet. Raises MissingExtraError."""
@@ -47,7 +47,7 @@ class IvfIndex:
         return int(self._index.ntotal)
 
     def extend(self, items: Items, most: int) -> bool:
-        """Index up to `most` more positions, and return whether all are now indexed."""
+        """Add up to `most` more catalog items to the index, and return whether all items are now indexed."""
         places = np.arange(len(self), min(len(self) + most, len(items.fids)))
         if len(places):
             factors = self._factors(items, places)
@@ -56,7 +56,7 @@ class IvfIndex:
         return len(self) == len(items.fids)
 
     def update(self, items: Items, places: I64) -> None:
-        """Refresh the embeddings at the given positions, if they are indexed."""
+        """Update the indexed embeddings of the items at the catalog positions `places`."""
         places = places[places < len(self)]
         if len(places):
             factors = self._factors(items, places)

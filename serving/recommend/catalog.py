@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Items(NamedTuple):
-    """Item arrays by position, in whole tiles (serving.kernels.search). `is_there` is False if free."""
+    """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused positions."""
 
     fids: U64
     is_there: Bool
@@ -44,13 +44,13 @@ class Items(NamedTuple):
         return places[places >= 0]
 
     def first(self, tiles: int) -> Items:
-        """Return views of the first `tiles` tiles."""
+        """Return a view of the first `tiles` * TILE item positions."""
         own = slice(tiles * TILE)
         attributes = {name: values[own] for name, values in self.attributes.items()}
         return Items(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
 
     def grown(self, tiles: int) -> Items:
-        """Return a copy with capacity for `tiles` tiles. The spare capacity uses no memory until written."""
+        """Return a copy with capacity for `tiles` * TILE items. Spare capacity uses no memory until written."""
         found = _no_items(tiles, self.tiles.shape[1], self.attributes)
         old, new = ((*one[:3], *one.attributes.values()) for one in (self, found))
         for before, after in zip(old, new, strict=True):
@@ -69,7 +69,7 @@ def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
 
 
 class ItemCatalog:
-    """The catalog of recommendable items. Any thread may read `items`, where each keeps its position."""
+    """The catalog of recommendable items. Items never change position, and any thread may read `items`."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
         self.items = self._room = _no_items(0, 1 + dim, attributes)

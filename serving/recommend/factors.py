@@ -1,9 +1,9 @@
 """Approximate any model for retrieval: logit = bias(item) + user(context) . embedding(item) + a constant.
 
-The bias is what the item, its attributes and its statistics add to the logit for an unknown user. Its
-embedding is the sum of their embeddings. The user vector (`user_vector`) is the logit's extra slope along each
-embedding axis for this context. All are measured with forward(). This is exact for logistic regression and
-FMs, except for context-item crosses and statistics, and is a first-order approximation of layers.
+The bias is the item's contribution to the logit for an unknown user. The item embedding is the sum of the
+embeddings of the item and its attributes. The user vector is the change that the context causes in the
+logit's gradient with respect to that embedding. The approximation is exact for logistic regression and FMs
+without context-item crosses or statistics, and is first-order for deep models.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _STEP = np.float32(0.25)
 
 
 class ItemFactors(NamedTuple):
-    """The biases and embeddings (float32[n, 1 + dim]) of n items, and their attributes_in() values."""
+    """The retrieval biases and embeddings (float32[n, 1 + dim]) of n items, and their filterable attributes."""
 
     factors: F32
     attributes: Mapping[str, F64]
@@ -49,17 +49,17 @@ def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
 
 
 def remainder_of(feature: str) -> str:
-    """Return the name under which attributes_in() has a number's remainder; see model.features.exact_numbers."""
+    """Return the attribute key that stores a numeric feature's rounding error, for exact integer filters."""
     return f"{feature}\0remainder"
 
 
 def attribute_names(spec: FeatureSpec) -> list[str]:
-    """Return the keys of attributes_in()."""
+    """Return the names of the attribute arrays that the item catalog stores for filtering."""
     return [*attributes_of_items(spec), *(remainder_of(one.name) for one in spec.filtered_numbers)]
 
 
 def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
-    """Return the attributes of a completed batch's items, float64[n] each: the 48 bits of an ID, or a number, NaN if unknown."""
+    """Return each item's filterable attributes as float64[n]: 48-bit IDs, or numbers (NaN if unknown)."""
     spec = predictor.spec
     found = {
         name: identities(batch.columns[name].fids).astype(np.float64)
@@ -115,7 +115,7 @@ class Factoriser:
         return ItemFactors(factors[:-1], attributes_in(self._predictor, batch))
 
     def user_vector(self, context: Batch) -> F32:
-        """Return the user vector (float32[dim]) of a completed example that has no item."""
+        """Return the user vector for retrieval (float32[dim]), given one example with only context features."""
         dim, table = self.dim, self.item.table
         if not dim:
             return np.empty(0, np.float32)

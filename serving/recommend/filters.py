@@ -29,10 +29,10 @@ _MOST_FILTERS = 32
 
 
 class AttributeFilter(NamedTuple):
-    """A condition on one attribute, in the representation of serving.recommend.factors.attributes_in().
+    """A retrieval filter on one item attribute. An empty array means that the condition is not set.
 
-    any_of, none_of: Sorted values, where NaN means unknown. at_least, at_most: One bound each. An empty array
-        is no condition. All four are complex if an integer needs a remainder (model.features.exact_numbers).
+    any_of, none_of: Sorted values, where NaN means unknown. at_least, at_most: One bound each. For integers
+        too large for float64, all arrays are complex, with the rounding error as the imaginary part.
     """
 
     feature: str
@@ -97,7 +97,8 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
     if any(isinstance(feature, FidFeature) or math.isnan(one) for one in (*least, *most)):
         raise FeatureValueError(
             message.feature,
-            "bounds must be numbers and need a numeric feature; list values instead",
+            "at_least and at_most work only on numeric features and must not be NaN; use any_of or "
+            "none_of to list values instead",
         )
     given = [np.sort(values_of(feature, one, spec)) for one in (message.any_of, message.none_of)]
     given += [np.array(least), np.array(most)]
@@ -107,7 +108,7 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
 
 
 def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:
-    """Return the identities of IDs as float64, or exact numbers. Raises FeatureValueError."""
+    """Convert filter strings to 48-bit IDs or numbers, as the catalog stores them. Raises FeatureValueError."""
     if not texts:
         return np.empty(0)
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})

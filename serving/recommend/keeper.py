@@ -1,7 +1,7 @@
 """Keep the item catalog in sync with its replica: new items first, then changed ones, then all the rest.
 
-It polls the replica's rows rather than receiving updates, so it also works after a rollback or resharding,
-and in a process that only maps the rows.
+The catalog is updated by polling the replica's embeddings. Polling also works after a rollback or resharding,
+and in child processes that only map the shared memory.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _MOVES = 8
 
 
 def are_items(fids: U64, weights: WeightSource) -> Bool:
-    """Return a mask of the recommendable IDs: those with a complete stored name that are not placeholders."""
+    """Return a mask of the feature IDs that can be recommended: real items whose original ID is stored."""
     return have_whole_names(fids, partial(read_rows, weights)) & ~is_anonymous(fids)
 
 
@@ -117,7 +117,7 @@ class CatalogKeeper:
         return True
 
     def sweep(self) -> bool:
-        """Refresh the next chunk of items, since scores drift without writes. False if all are current."""
+        """Recompute the next chunk of items in a cyclic pass over the catalog. Return False if none is stale."""
         items = self.catalog.items
         if self._stale <= 0:
             return False

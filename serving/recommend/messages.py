@@ -72,7 +72,7 @@ def recommend_request(
 def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
     """Set the bounds of a filter. Raises FeatureValueError for a bound that is not a number.
 
-    Bounds are doubles, so a 64-bit integer is rounded outward and the extra integers are excluded explicitly.
+    Bounds are sent as doubles. A large integer is rounded outward, and `none_of` excludes the extra integers.
     """
     for side, given, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
         if given is None:

@@ -47,7 +47,7 @@ _SPARE = 8
 
 
 class TopItems(NamedTuple):
-    """The top items, best first, with their equivalent Predict query and result. `among`: catalog size."""
+    """The top items, best first, with their features and predictions. `among` is the catalog size."""
 
     items: list[str]
     query: Query
@@ -115,7 +115,7 @@ class Recommender:
         other.warm_up_model_changes()
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
-        """Return the top items, given the request's query with one empty candidate. Raises like predict()."""
+        """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
         k = request.k or min(DEFAULT_K, self._most)
         if k > self._most:
             raise BadRequestError(
@@ -127,7 +127,10 @@ class Recommender:
                 f"{self._most} (serve.max_candidates)"
             )
         for column in self._of_items.intersection(request.context):
-            raise FeatureValueError(column, "is an item feature; remove it from the context")
+            raise FeatureValueError(
+                column,
+                "this feature describes the item to recommend; remove it from the request's context",
+            )
         filters, batch = filters_of(request.where, self._spec), self._predictor.batch_of(context)
         had = (
             []

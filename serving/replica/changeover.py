@@ -23,8 +23,8 @@ _RETRY_S = 0.2
 class Changeover:
     """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    feed: The new set's block feed. load: Reads the set from the feed. take_over: Called with the loaded set.
-        If it raises, both steps are repeated.
+    feed: The source of the new shards' data. load: Loads the shards from `feed`. take_over: Starts serving
+        the loaded shards. If either function raises, both are called again.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Changeover:
         self._thread.start()
 
     def cancel(self) -> None:
-        """Cancel without waiting. The new set does not take over unless the switch has already begun."""
+        """Cancel loading without waiting. The new shards are not served unless the switch has begun."""
         self._cancelled.set()
         self.feed.close(timeout_s=0.0)
 

@@ -1,8 +1,8 @@
 """Quantized encodings of serving weights, which save memory and are decoded on each read.
 
 float16 and int8 round to nearest. q2.13 (McMahan et al. 2013, 4.1) has steps of 2^-13 and rounds
-stochastically, so sums of weights are unbiased. Its randomness is a hash of fid, column and event time, so a
-block gives the same row on every replica.
+stochastically, so sums of weights are unbiased. The random numbers are a hash of the feature ID, column and
+event time, which makes the rounding identical on every replica.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def _rounded_up(scales: F32) -> F32:
 
 
 def _draws(fids: U64, last_seen_s: U32, width: int) -> F64:
-    """Return uniform float64[n, width] draws in [0, 1), hashed from fid, event time and column."""
+    """Return uniform float64[n, width] draws in [0, 1), hashed from feature ID, event time and column."""
     columns = np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN
     mixed = (fids ^ (last_seen_s.astype(np.uint64) * _GOLDEN))[:, None] + columns
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):

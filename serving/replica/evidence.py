@@ -1,7 +1,7 @@
 """Evidence tables, which record how much training data supports each weight, for uncertainty estimates.
 
-A replica drops the optimizer state except for this one number (ps.optimizers.Optimizer.evidence). It is in a
-separate table with the same keys, so only requests that need it read it. A missing row reads as 0.
+The evidence is the only part of the optimizer state that a replica keeps (ps.optimizers.Optimizer.evidence).
+A separate table stores it, so that other requests do not pay for reading it. A missing row reads as 0.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ _SUFFIX = " (evidence)"
 
 
 def evidence_of(table: str) -> str:
-    """Return the name of the evidence table for a weight table."""
+    """Return the name of the companion table that stores a weight table's data for uncertainty estimates."""
     return table + _SUFFIX
 
 
 def is_evidence(table: str) -> bool:
-    """Return whether a table name belongs to an evidence table."""
+    """Return whether a table stores data for uncertainty estimates rather than weights."""
     return table.endswith(_SUFFIX)
 
 
 def keeps_evidence(specs: Sequence[ShardSpec]) -> bool:
-    """Return whether replicas of these shards need blocks that include the optimizer state."""
+    """Return whether replicas estimate uncertainty, for which they need optimizer state from the shards."""
     return any(table.serves_evidence for spec in specs for table in spec.tables)
 
 
 def evidence_table(table: TableSpec) -> TableSpec:
-    """Return the spec of a table's evidence table. Raises SpecError if its optimizer keeps no evidence."""
+    """Return the spec of a table's uncertainty companion. Raises SpecError for an unsupported optimizer."""
     if table.optimizer.evidence(np.ones((1, table.state_width), np.float32)) is None:
         raise SpecError(
             f"table {table.name!r}: the optimizer {table.optimizer.name} cannot estimate uncertainty; "
@@ -60,7 +60,7 @@ def evidence_table(table: TableSpec) -> TableSpec:
 def with_evidence(
     tables: Mapping[str, TableDelta], uncertain: Mapping[str, TableSpec]
 ) -> dict[str, TableDelta]:
-    """Return a block's table changes, plus the derived evidence changes for the tables in `uncertain`."""
+    """Return `tables` plus uncertainty data, derived from optimizer state, for each table in `uncertain`."""
     found = dict(tables)
     for name, spec in uncertain.items():
         rows = tables.get(name)

@@ -1,4 +1,4 @@
-"""The follower, a loop that keeps a replica up to date from a feed of blocks."""
+"""The follower, a loop that keeps a replica up to date by applying blocks (incremental model updates)."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ logger = logging.getLogger(__name__)
 
 
 class BlockFeed(Protocol):
-    """A source of the blocks of all shards, such as ps.net.feed.LeaderFeed."""
+    """A source of blocks (incremental model updates) for all shards, such as ps.net.feed.LeaderFeed."""
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return some of the blocks that follow a cursor, in order, or an empty list if there are none.
+        """Return a shard's next model updates after the sync epoch `after_epoch`, in order, if there are any.
 
-        Raises BlockGapError if the next block has been trimmed, or ForeignBlockError if the shard's
-        generation has changed.
+        Raises BlockGapError if the next update is no longer stored, or ForeignBlockError if the shard's
+        generation has changed, as after a rollback.
         """
         ...
 
     def base(self, shard: int) -> Block:
-        """Return a base snapshot of the shard's newest generation."""
+        """Return the latest full snapshot of a shard."""
         ...
 
 
@@ -57,8 +57,8 @@ _MOVED_DELAY_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class FollowerStatus:
-    """The state of a follower. `failures` is the total, excluding those during leader changes.
-    `failures_in_a_row` is 0 if the last round succeeded.
+    """The status of the thread that applies model updates. `failures` is the total, excluding failures during
+    leader changes. `failures_in_a_row` is 0 if the last attempt succeeded.
     """
 
     running: bool
@@ -69,7 +69,7 @@ class FollowerStatus:
 
 
 class Follower:
-    """Applies a feed's blocks to a replica, either in its own thread or through catch_up().
+    """Applies model updates from a feed to a replica, either in its own thread or through catch_up().
 
     The thread catches up every poll_s, and whenever the feed calls wake(). It survives all errors.
     """
@@ -83,7 +83,7 @@ class Follower:
         delays: RetryDelays | None = None,
         is_current: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create a follower. Until the replica is ready, `is_current` is polled to see if it caught up."""
+        """Create a follower. `is_current` reports whether the replica has caught up with training."""
         self._replica = replica
         self._feed = feed
         self._poll_s = poll_s
@@ -114,13 +114,13 @@ class Follower:
         self._thread.start()
 
     def wake(self) -> None:
-        """Signal that new blocks may be available. Does not block, and repeated calls are coalesced."""
+        """Signal that new model updates may be available. Does not block, and repeated calls are coalesced."""
         with self._changed:
             self._woken = True
             self._changed.notify_all()
 
     def stop(self, timeout_s: float = 10.0) -> bool:
-        """Stop after the current block, and return whether the thread ended within timeout_s."""
+        """Stop after the current model update, and return whether the thread ended within timeout_s."""
         with self._changed:
             self._stopping = True
             self._changed.notify_all()
@@ -140,7 +140,7 @@ class Follower:
         )
 
     def catch_up(self) -> int:
-        """Apply all available blocks of every shard, and return how many were applied.
+        """Apply all available model updates of every shard, and return how many were applied.
 
         Do not call this while the thread runs. A failing shard does not delay the others; the first error is
         raised after all shards have been tried.
@@ -173,7 +173,7 @@ class Follower:
             logger.warning("%s: %s", text, error)
 
     def _advance(self, shard: int) -> int:
-        """Apply one read of a shard's blocks, or a base snapshot if the next block is unavailable."""
+        """Apply a shard's next model updates, or reload a full snapshot if they are no longer available."""
         cursor = self._replica.cursor(shard)
         if cursor is None:
             return self._start_over(shard)
@@ -227,7 +227,7 @@ class Follower:
             self._woken = False
 
     def _pause(self, seconds: float) -> None:
-        """Wait after an error. A stop interrupts the wait, but a new block does not."""
+        """Wait after an error. stop() interrupts the wait, but wake() does not."""
         with self._changed:
             self._changed.wait_for(lambda: self._stopping, seconds)
 

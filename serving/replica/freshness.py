@@ -1,4 +1,4 @@
-"""The freshness of a replica: each shard's version, and how stale blocks were on arrival."""
+"""The freshness of a replica: each shard's version, and how old model updates were on arrival."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardVersion:
-    """The version of one shard, identified by the last block that was fully applied.
+    """The version of one shard's weights, identified by the last update that was fully applied.
 
-    event_ts_us: The shard's event clock at that block. sealed_us: The wall time at which it was sealed.
-        During a backfill, this is the event time instead, since the model is effectively that old.
+    event_ts_us: The newest event time that the shard had seen. sealed_us: The wall-clock time at which the
+        shard produced the update. During a backfill, it is the event time, since the model is that old.
     """
 
     shard: int
@@ -30,7 +30,7 @@ class ShardVersion:
 
     @classmethod
     def of(cls, block: Block) -> Self:
-        """Return the version that a shard has after applying this block."""
+        """Return the version that a shard has after applying this block of changes."""
         sealed_us = block.sealed_us
         if stage_at(block.positions) == "history":
             sealed_us = min(sealed_us, block.event_ts_us)
@@ -39,10 +39,10 @@ class ShardVersion:
 
 @dataclass(frozen=True, slots=True)
 class ModelVersion:
-    """A model version: the model's name in blocks (such as a job fingerprint) and its shards' versions.
+    """A model version: the model's internal name (such as a job fingerprint) and its shards' versions.
 
-    shards: In shard order, omitting those without a block yet. While a block is being applied, the version is
-        a lower bound, because some of its rows may already be visible.
+    shards: In shard order, omitting shards that are not loaded yet. While an update is being applied, some
+        rows may already be newer than this version.
     """
 
     model: str
@@ -50,14 +50,14 @@ class ModelVersion:
 
     @property
     def newest_event_ts_us(self) -> int:
-        """The event time of the newest event trained on, for the slowest shard, or 0 without shards.
+        """The event time up to which all shards have been trained, or 0 without shards.
 
-        It stops advancing if the stream pauses, whereas staleness_s() shows whether blocks still arrive.
+        This time stops advancing if the stream pauses. Use staleness_s() to see whether updates still arrive.
         """
         return min((shard.event_ts_us for shard in self.shards), default=0)
 
     def staleness_s(self, now_us: int) -> float:
-        """Return the seconds since the oldest shard version was sealed, or 0 without shards."""
+        """Return the age in seconds of the least recently updated shard's weights, or 0 without shards."""
         if not self.shards:
             return 0.0
         return max(0, now_us - min(shard.sealed_us for shard in self.shards)) / 1e6
@@ -65,7 +65,7 @@ class ModelVersion:
 
 @dataclass(frozen=True, slots=True)
 class StalenessSummary:
-    """Staleness percentiles over recent blocks (None before the first), and the total number of blocks."""
+    """Staleness percentiles of recent model updates (None before the first), and the total update count."""
 
     blocks: int
     p50_s: float | None
@@ -74,7 +74,7 @@ class StalenessSummary:
 
 
 class StalenessWindow:
-    """A thread-safe ring buffer of the staleness of the last `capacity` blocks."""
+    """A thread-safe ring buffer of the staleness of the last `capacity` model updates."""
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
@@ -83,19 +83,19 @@ class StalenessWindow:
         self._lock = threading.Lock()
 
     def record(self, staleness_s: float, shard: int = 0) -> None:
-        """Record one block's staleness in seconds, replacing the oldest value."""
+        """Record one model update's staleness in seconds, replacing the oldest value."""
         with self._lock:
             self._by_shard[shard] = staleness_s
             self._ring[self._recorded % len(self._ring)] = staleness_s
             self._recorded += 1
 
     def by_shard(self) -> dict[int, float]:
-        """Return the staleness of each shard's newest block, in seconds."""
+        """Return the staleness of each shard's newest update, in seconds."""
         with self._lock:
             return dict(sorted(self._by_shard.items()))
 
     def summary(self) -> StalenessSummary:
-        """Return the window's staleness percentiles. `blocks` counts all blocks ever recorded."""
+        """Return the staleness percentiles of recent model updates, and the count of all updates recorded."""
         with self._lock:
             seen = self._ring[: self._recorded].copy()
             recorded = self._recorded

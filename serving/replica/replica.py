@@ -1,4 +1,4 @@
-"""The replica, which holds a model's weights for predictors to read while blocks are applied."""
+"""The replica, which holds a model's weights for inference while incremental updates are applied."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _NEWS_S = 15.0
 class ReplicaStats:
     """The counters, size and freshness of a replica.
 
-    staleness_s: The age of the served weights, or None until ready. staleness: Past blocks' age on arrival.
+    staleness_s: The age of the served weights, or None until ready. staleness: The age of updates on arrival.
     """
 
     ready: bool
@@ -51,7 +51,7 @@ class ReplicaStats:
 
 @dataclass(frozen=True, slots=True)
 class _Published:
-    """The state that readers see. It is replaced atomically after each block."""
+    """The weights and version that readers see. The object is replaced atomically after each update."""
 
     shards: ShardSet
     dense: Mapping[str, F32]
@@ -62,9 +62,9 @@ class _Published:
 class Replica:
     """A serving copy of a model's tables and dense variables, without optimizer state.
 
-    Rows become visible in chunks, and dense variables and the version at the end of each block. A base
-    snapshot is loaded alongside the served shard and replaces it atomically. apply() calls are serialized,
-    and any number of threads may call read().
+    During an incremental update, rows become visible gradually, and dense variables and the version change at
+    the end. A full snapshot is loaded alongside the served shard and replaces it atomically. apply() calls
+    are serialized, and any number of threads may call read().
     """
 
     def __init__(
@@ -82,10 +82,10 @@ class Replica:
     ) -> None:
         """Create an empty replica.
 
-        model: The ShardSpec.model that blocks must have. tables: The store factory of each table.
-        owner: Maps fids (uint64[n]) to shard numbers. Required with several shards.
+        model: The model name that updates must carry. tables: The store factory of each table.
+        owner: Maps feature IDs (uint64[n]) to shard numbers. Required with several shards.
         dense: The variables needed to be ready. awaits_catch_up: If True, also wait for record_catch_up().
-        prepare: Transforms each block before it is served (serving.replica.served_blocks). Its exceptions
+        prepare: Transforms each update before it is applied (serving.replica.served_blocks). Its exceptions
             propagate from apply() and load() and leave the served model unchanged.
         """
         self.model = model
@@ -133,7 +133,7 @@ class Replica:
     def when_changed(self, callback: Callable[[ShardSet], None]) -> None:
         """Set the single listener that gets the served shards now (if ready) and after every change.
 
-        It is called in order, between blocks, and must return quickly.
+        The listener is called in order, between model updates, and must return quickly.
         """
         with self._applying:
             self._when_changed = callback
@@ -141,8 +141,8 @@ class Replica:
                 callback(self._published.shards)
 
     def record_catch_up(self, *, is_current: bool) -> None:
-        """Report whether the replica has caught up with the leaders. A complete replica becomes ready after a
-        timeout regardless, because old weights are better than none.
+        """Record whether the replica has caught up with training, which makes it ready. A fully loaded
+        replica also becomes ready after a timeout, because old weights are better than none.
         """
         with self._applying:
             if self._whole_s is None or not self._awaits_news:
@@ -165,21 +165,21 @@ class Replica:
         return [one for one in found if isinstance(one, RowReader)]
 
     def version(self) -> ModelVersion:
-        """Return the model version, which lists every shard that has received a block."""
+        """Return the model version, which lists every shard that has been loaded."""
         return self._published.version
 
     def cursor(self, shard: int) -> ShardVersion | None:
-        """Return the version of a shard's last applied block, or None before its first block."""
+        """Return the version of a shard's last applied update, or None if the shard is not loaded yet."""
         published = self._published.shards.shards[shard]
         return None if published is None else published.version
 
     def staleness_s(self) -> float | None:
-        """Return the seconds since the oldest shard version was sealed, or None until ready."""
+        """Return the age in seconds of the least recently updated shard's weights, or None until ready."""
         published = self._published
         return published.version.staleness_s(self._clock.now_us()) if published.ready else None
 
     def staleness_by_shard(self) -> dict[int, float]:
-        """Return the seconds from reading an example to serving its update, for each shard's newest block."""
+        """Return each shard's latest delay in seconds from reading an example to serving its update."""
         return self._window.by_shard()
 
     def stats(self) -> ReplicaStats:
@@ -196,11 +196,11 @@ class Replica:
         )
 
     def apply(self, block: Block) -> bool:
-        """Apply a block, or return False without any change if it was already applied.
+        """Apply a block (an incremental update or a base snapshot). Return False if it was already applied.
 
-        Raises ForeignBlockError for another model, shard or (unless it is a base) generation, and
-        BlockGapError if blocks are missing. Both require a new base snapshot. Raises ShapeError for
-        mismatched arrays. If the store fills up midway, the cursor does not advance and the block can be
+        Raises ForeignBlockError if the block is for another model, shard or generation, and BlockGapError if
+        earlier blocks are missing. After either error, load a new base snapshot. Raises ShapeError for
+        mismatched arrays. If a table fills up midway, the version does not advance, and the block can be
         applied again.
         """
         with self._applying:
@@ -239,9 +239,9 @@ class Replica:
         *,
         tables: Mapping[str, StoreFactory] | None = None,
     ) -> ShardSet:
-        """Load a new set of shards alongside the served one, for switch(). Blocks may be applied meanwhile.
+        """Load and return a new set of shards without serving it yet. Pass the result to switch().
 
-        bases: One base snapshot per shard, in order, consumed lazily. owner: As in __init__().
+        bases: One base snapshot per shard, in order, consumed lazily. owner: Maps feature IDs to shards.
         tables: Store factories, by default those of the served set.
         Raises ForeignBlockError or ShapeError, leaving the served model unchanged.
         """
@@ -260,7 +260,7 @@ class Replica:
             callback()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Read rows by table and all dense variables. Raises NotReadyError or UnknownTableError."""
+        """Return the rows of the given IDs and all dense weights. Raises NotReadyError or UnknownTableError."""
         published = self._published
         if not published.ready:
             raise NotReadyError(

@@ -33,12 +33,11 @@ _DELAYS = RetryDelays(max_s=0.5)
 
 
 class LeaderReplication:
-    """Keeps a replica up to date from the leaders in the latest routing table.
+    """Keeps a replica up to date from the shard leaders in the latest routing table.
 
-    If the shard count changes, the new set is loaded alongside the served one and then replaces it. Until
-    then, the replica follows the old leaders that still run. specs: Returns the shard specs for any shard
-    count. store: Tried before the leaders for base snapshots. checkpoints: The source of the model served
-    while updates are held; if None, the replica stays unchanged.
+    If the shard count changes, the old shards keep serving until the new shards have loaded.
+    specs: Returns the shard specs for any shard count. store: The preferred source of base snapshots.
+    checkpoints: The store from which to load a checkpoint while model updates are paused, if any.
     """
 
     def __init__(
@@ -52,7 +51,8 @@ class LeaderReplication:
         selection: Selection | None = None,
     ) -> None:
         """Set up replication. look_up: Requests a newer routing table when a shard's leader has changed.
-        selection: The part of each block that leaders send (default: all).
+
+        selection: The tables, columns and ID ranges to request from the leaders (default: all).
         """
         self._selection = selection
         self._look_up = look_up
@@ -73,12 +73,12 @@ class LeaderReplication:
 
     @property
     def follower(self) -> Follower | None:
-        """The current follower, or None before the first routing table arrives."""
+        """The object that applies model updates, or None before the first routing table arrives."""
         return self._follower
 
     @property
     def fault(self) -> str | None:
-        """The current problem with the source of blocks, or None."""
+        """The current error in fetching model updates, or None."""
         change, feed = self._change, self._feed
         if change is not None:
             return change.fault  # the old leaders may serve other shards by now
@@ -87,9 +87,10 @@ class LeaderReplication:
     def turn_to(
         self, routing_table: RoutingTable, *, publishing: bool, checkpoint: Cursor | None = None
     ) -> None:
-        """Follow the leaders in this routing table, unless a newer one is known. Does not block.
+        """Replicate from the shard leaders in this routing table, unless a newer one is known. Does not
+        block.
 
-        If `publishing` is False, apply no further blocks, and serve `checkpoint` if one is given.
+        If `publishing` is False, stop applying model updates, and serve `checkpoint` if one is given.
         """
         with self._changing:
             if self._stopped or not routing_table.shards:
@@ -120,7 +121,7 @@ class LeaderReplication:
             follower.stop()
 
     def _hold_at(self, checkpoint: Cursor | None) -> None:
-        """Load a checkpoint and serve it until publishing resumes, which None signals."""
+        """Load and serve a checkpoint while model updates are paused. None means that updates have resumed."""
         if checkpoint == self._held_at or self._checkpoints is None or self._routing_table is None:
             return
         before, self._held_at = self._held_at, checkpoint
@@ -202,7 +203,10 @@ class LeaderReplication:
             if feed is not None:
                 feed.close()  # 1
             if follower is not None and not follower.stop():
-                raise TimeoutError("the replica is still applying a block of the old shards")
+                raise TimeoutError(
+                    "cannot switch to the new shards yet: the replica is still applying an update from "
+                    "the old shards"
+                )
             self._replica.switch(shards)  # 2
             self._feed, self._change = change.feed, None
             self._follower = self._follow(change.feed)  # 3

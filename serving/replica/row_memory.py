@@ -30,18 +30,18 @@ _numbers = itertools.count()
 
 
 def lines_for(rows: int) -> int:
-    """Return the number of index lines needed to hold `rows` rows without growing."""
+    """Return the number of index buckets (cache lines) needed to hold `rows` rows without growing."""
     return max(_LEAST_LINES, int(rows / (_FULL * PLACES)) + 1)
 
 
 def most_used(lines: int) -> int:
-    """Return the maximum number of used entries in an index with `lines` lines."""
+    """Return how many entries an index with `lines` buckets may use before it must grow."""
     return int(lines * PLACES * _FULL)
 
 
 @dataclass(frozen=True, slots=True)
 class _Areas:
-    """The sizes in bytes of a table's three consecutive memory areas, each in whole huge pages."""
+    """The sizes in bytes of a table's header, index and rows, each rounded up to whole huge pages."""
 
     header: int
     index: int
@@ -49,7 +49,7 @@ class _Areas:
 
     @classmethod
     def of(cls, capacity_rows: int, stride: int) -> Self:
-        """Compute the sizes for a capacity. Each index area gets twice the lines needed, for growth."""
+        """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
         index = 2 * _whole_pages(2 * lines_for(capacity_rows) * PLACES * _ENTRY_BYTES)
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
         rows = _whole_pages((capacity_rows + 2) * stride * _WORD_BYTES)
@@ -114,7 +114,7 @@ class RowMemory:
         return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, None)
 
     def discard(self, area: int) -> None:
-        """Release the memory of one index area, which then reads as zeros."""
+        """Release the memory of one of the two index buffers, which then reads as zeros."""
         entries = self.arrays.entries
         half = entries.nbytes // 2
         # Shared memory is released by punching a hole in its file, and private memory by discarding it.

@@ -51,16 +51,16 @@ class RowStore(Protocol):
         ...
 
     def upsert(self, fids: U64, weights: F32, last_seen_s: U32) -> None:
-        """Insert or update the rows of unique fids (uint64[n]) with weights (float32[n, width]).
+        """Insert or update the rows of unique feature IDs (uint64[n]) with weights (float32[n, width]).
 
         last_seen_s: uint32[n], the event time from which each row's TTL counts.
         """
         ...
 
     def set_clock(self, now_s: int) -> None:
-        """Move the event clock (in seconds) forward or back. Expired rows read as missing.
+        """Set the current event time in seconds, which determines the rows that have expired.
 
-        They remain stored until removed, so they reappear if the clock moves back.
+        Expired rows read as missing but stay stored until removed, so they reappear if the time moves back.
         """
         ...
 
@@ -71,8 +71,8 @@ class RowStore(Protocol):
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
         """Return the rows of `fids` as float32[n, width], and the number of missing rows.
 
-        As in training, a missing or expired row reads as its initial value, or as zeros if its slot has
-        admission. out: A contiguous array to write to. By default, the caller gets a new array.
+        As in training, a missing or expired row reads as its initial value, or as zeros if its feature has an
+        admission policy. out: A contiguous array to write to. By default, the caller gets a new array.
         """
         ...
 
@@ -174,7 +174,7 @@ class RowReader:
 
 
 class RowChanges:
-    """Detects the changed rows of a slot by comparing with a copy of the index. Not thread-safe."""
+    """Detects the changed rows of one feature by comparing the table index with a copy. Not thread-safe."""
 
     def __init__(self, reader: RowReader, slot: int) -> None:
         self._reader, self._slot = reader, slot
@@ -183,7 +183,7 @@ class RowChanges:
         self._looks = [(-1, -1)] * 2
 
     def since_last(self) -> U64:
-        """Return the feature IDs written since the last call, or all at first and after an index rebuild."""
+        """Return the feature IDs written since the last call. The first call or an index rebuild yields all."""
         arrays, form = self._reader.memory.arrays, self._reader.table.form
         word = int(arrays.header[layout.INDEX])
         now = word, self._reader.writes
@@ -236,8 +236,9 @@ class TableStore(RowReader):
             self._grow(len(self) + (fids.size - done))
 
     def set_clock(self, now_s: int) -> None:
-        """Set the event clock without freeing expired rows, which a shard that rolls back may still have.
-        Only the shard's blocks remove them.
+        """Set the current event time, which determines the rows that have expired.
+
+        Expired rows are freed only when the shard removes them, because a rollback can revive them.
         """
         self._arrays.header[layout.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
@@ -250,7 +251,7 @@ class TableStore(RowReader):
             self._grow(rows, spare=_SPARE_AFTER_BASE)
 
     def _grow(self, rows: int, spare: float = _SPARE) -> None:
-        """Rebuild the index in the inactive area, sized for `rows` and without tombstones."""
+        """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
         writing.rebuild_index(self._arrays, self._form, lines_for(int(rows * (1 + spare))))
         in_use = int(self._arrays.header[layout.INDEX]) >> layout.LINES_BITS & 1
         self.memory.discard(1 - in_use)
@@ -280,7 +281,7 @@ def shared_stores(stores: Mapping[str, StoreFactory]) -> dict[str, TableStores]:
 
 
 def stores_of(specs: Sequence[ShardSpec], *, shared: bool = False) -> dict[str, TableStores]:
-    """Return a store factory for each table and evidence table, sized for one of these shards."""
+    """Return a factory of per-shard row stores for each served table, including tables for uncertainty."""
     tables: dict[str, TableSpec] = {
         table.name: table for s in specs for table in s.tables if table.is_served
     }

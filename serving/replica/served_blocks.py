@@ -1,7 +1,7 @@
-"""Build a job's replica, and the job-specific preprocessing of its blocks.
+"""Create a job's replica, and preprocess the model updates (blocks) that it receives.
 
-Preprocessing drops the rows of other parts, derives the evidence tables, and loads a frozen base model before
-any weights that were trained on top of it.
+Preprocessing drops the rows that other servers hold, derives the data for uncertainty estimates, and loads a
+frozen base model before any weights that were trained on top of it.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ def replica_of(
 ) -> Replica:
     """Return an empty replica for these shards, given one spec per shard.
 
-    make_model: The model that will use it, if any. shared: Whether to use shared memory.
-    buckets: The range of rows to hold (default: all). awaits_catch_up: See Replica.
+    make_model: Creates the model to be served, if any. shared: Whether to use shared memory.
+    buckets: The hash range of the feature IDs to hold (default: all). awaits_catch_up: See Replica.
     """
     return Replica(
         specs[0].model,
@@ -55,7 +55,7 @@ def replica_of(
 
 
 def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = None) -> Selection:
-    """Return the part of a block that served_blocks() reads, which is all that a replica requests from a shard."""
+    """Return the tables, optimizer state columns and ID ranges that a replica requests from the shards."""
     columns = {
         one.name: (one.optimizer.evidence_column(one.state_width),) if one.serves_evidence else ()
         for spec in specs
@@ -71,7 +71,7 @@ def served_blocks(
     make_model: Callable[[], Model] | None = None,
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
-    """Return the function that preprocesses each block for a replica. See replica_of()."""
+    """Return the function that preprocesses each model update before a replica applies it."""
     model = None if make_model is None else make_model()
     tiers = model if isinstance(model, TieredModel) else None
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}

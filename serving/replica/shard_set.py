@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaShard:
-    """One shard as of its last complete block. `version` and `dense` always come from the same block.
+    """A replica's copy of one shard. `version` and `dense` always come from the same model update.
 
-    tables: A ShardTables object if this process applies the blocks.
+    tables: The embedding tables. They are writable (ShardTables) only in the process that applies updates.
     """
 
     tables: TableReaders
@@ -40,10 +40,9 @@ class ReplicaShard:
 
 @dataclass(frozen=True, slots=True)
 class ShardSet:
-    """An immutable tuple of shards by number, with None for a shard that has no block yet.
+    """An immutable tuple of a replica's shards by number, with None for a shard that is not loaded yet.
 
-    stores: Factories for a shard's empty tables. owner: Required with several shards, or ValueError is
-        raised.
+    stores: Factories for empty tables. owner: Maps feature IDs to shards. Required with several shards.
     """
 
     shards: tuple[ReplicaShard | None, ...]
@@ -58,17 +57,19 @@ class ShardSet:
         return len(self.shards)
 
     def present(self) -> list[ReplicaShard]:
-        """Return the shards that have received a block."""
+        """Return the shards that have been loaded."""
         return [shard for shard in self.shards if shard is not None]
 
     def awaits(self, block: Block, model: str) -> bool:
-        """Return True if a block should be applied, or False if it was already applied.
+        """Return True if a block (a model update) should be applied, or False if it was already applied.
 
-        Raises ForeignBlockError or BlockGapError if it does not fit; see Replica.apply().
+        Raises ForeignBlockError or BlockGapError if it does not continue the shard's current version.
         """
         where = f"shard {block.shard}, epoch {block.epoch}"
         if block.model != model:
-            raise ForeignBlockError(f"{where}: belongs to model {block.model!r}, not {model!r}")
+            raise ForeignBlockError(
+                f"{where}: the update belongs to model {block.model!r}, not {model!r}"
+            )
         if not 0 <= block.shard < len(self):
             raise ForeignBlockError(f"{where}: this replica has shards 0 to {len(self) - 1}")
         current = self.shards[block.shard]
@@ -94,10 +95,11 @@ class ShardSet:
         )
 
     def apply(self, block: Block) -> ShardSet:
-        """Apply a block to its shard, and return the updated set. Raises like ShardTables.apply().
+        """Apply a block (a model update) to its shard, and return the new set. Raises like
+        ShardTables.apply().
 
-        An ordinary block updates the shard's tables in place, where readers see it at once. A base snapshot
-        or a first block goes into new tables.
+        An incremental update changes the shard's tables in place, where readers see it at once. A base
+        snapshot or a shard's first update goes into new tables.
         """
         current = self.shards[block.shard]
         dense: dict[str, F32]
@@ -106,7 +108,9 @@ class ShardSet:
         elif isinstance(current.tables, ShardTables):
             tables, dense = current.tables, dict(current.dense)
         else:
-            raise TypeError("only the process that owns the rows can apply blocks")
+            raise TypeError(
+                "cannot apply a model update: the embedding tables are read-only in this process"
+            )
         tables.apply(block)
         dense.update(_dense_of(block))
         shard = ReplicaShard(tables, dense, ShardVersion.of(block))
@@ -116,7 +120,7 @@ class ShardSet:
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
         """Return one table's rows for `fids` as float32[n, width], and the number of missing rows.
 
-        Raises UnknownTableError, or NotReadyError if a shard has no block yet.
+        Raises UnknownTableError, or NotReadyError if a shard is not loaded yet.
         """
         if table not in self.stores:
             raise UnknownTableError(table, sorted(self.stores))
@@ -138,7 +142,9 @@ class ShardSet:
     def _tables(self, shard: int) -> TableReaders:
         found = self.shards[shard]
         if found is None:
-            raise NotReadyError(f"shard {shard} has sent no block yet")
+            raise NotReadyError(
+                f"the weights of shard {shard} have not been loaded yet; try again shortly"
+            )
         return found.tables
 
 
@@ -157,8 +163,8 @@ def load_shards(
     for number, base in enumerate(bases):
         if (base.model, base.shard, base.base) != (model, number, True):
             raise ForeignBlockError(
-                f"shard {base.shard}, epoch {base.epoch} of model {base.model!r} is not the "
-                f"base of shard {number} of {model!r}"
+                f"received shard {base.shard}, epoch {base.epoch} of model {base.model!r}, but expected "
+                f"the base snapshot of shard {number} of {model!r}"
             )
         tables = ShardTables(stores)
         tables.apply(base)
@@ -168,16 +174,15 @@ def load_shards(
 
 
 def _dense_of(block: Block) -> dict[str, F32]:
-    """Return copies of a block's dense variables.
+    """Return copies of the dense variables in a model update.
 
-    In a decoded block they are views, which would keep the whole block in memory until every variable has
-    changed. Some never do.
+    The originals are views into the update's buffer, and would keep the whole buffer in memory.
     """
     return {name: delta.weights.copy() for name, delta in block.dense.items()}
 
 
 def owner_of(shards: int) -> Callable[[U64], I64]:
-    """Return a function that maps fids to shard numbers (int64[n]) when buckets are spread evenly."""
+    """Return a function that maps feature IDs to shard numbers (int64[n]) for `shards` equal shards."""
     shard_map = even_shard_map(shards)
 
     def owner(fids: U64) -> I64:

@@ -1,4 +1,4 @@
-"""The tables of one shard in a replica, which apply blocks while rows are being read."""
+"""The embedding tables of one shard in a replica, which can be updated while they are being read."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class TableReaders:
         self.readers = readers
 
     def rows(self) -> int:
-        """Return the total number of rows, excluding evidence tables."""
+        """Return the total number of rows, excluding the tables that only serve uncertainty estimates."""
         return sum(len(reader) for name, reader in self.readers.items() if not is_evidence(name))
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
@@ -38,14 +38,14 @@ class TableReaders:
 
 
 class ShardTables(TableReaders):
-    """The tables of one shard. One thread applies blocks while any number of threads read."""
+    """The embedding tables of one shard. One thread applies updates while any number of threads read."""
 
     def __init__(self, tables: Mapping[str, StoreFactory]) -> None:
         self._stores: dict[str, RowStore] = {name: make() for name, make in tables.items()}
         super().__init__(self._stores)
 
     def apply(self, block: Block) -> None:
-        """Validate a block, write its rows, and set the event clock to the block's.
+        """Validate a model update, write its rows, and set the tables' event time to that of the update.
 
         Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
@@ -70,7 +70,7 @@ class ShardTables(TableReaders):
             store.upsert(delta.fids[chunk], delta.weights[chunk], delta.last_seen_s[chunk])
 
     def advance(self, event_ts_us: int) -> None:
-        """Set the event clock. Call this after writing a block's rows, so refreshed rows never expire."""
+        """Set the event time used for expiry. Call this after writing rows, so that fresh rows never expire."""
         for store in self._stores.values():
             store.set_clock(event_ts_us // _MICROSECONDS)
 

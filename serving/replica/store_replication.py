@@ -24,9 +24,9 @@ _DELAYS = RetryDelays(first_s=0.5, max_s=10.0)
 
 
 class StoreReplication:
-    """Keeps a replica up to date from a store that another job writes. It is read-only and needs no lease.
+    """Keeps a replica up to date from another job's checkpoint store, without writing to the store.
 
-    stored: The blocks of the replica's model, without optimizer state.
+    stored: A reader of the model's snapshots and incremental updates in that store.
     """
 
     def __init__(self, replica: Replica, stored: StoredBlocks, *, poll_s: float = _POLL_S) -> None:
@@ -48,7 +48,7 @@ class StoreReplication:
         self._thread.start()
 
     def stop(self, timeout_s: float = 10.0) -> None:
-        """Stop after the current block. The replica remains readable."""
+        """Stop after the current model update. The replica remains readable."""
         self._stopped.set()
         self._follower.stop()
         if self._thread.is_alive() and self._thread is not threading.current_thread():
@@ -87,7 +87,7 @@ class StoreReplication:
 
 
 class _StoreFeed:
-    """A BlockFeed over a checkpoint store. `shards` defaults to the replica's shard count."""
+    """A source of model updates that reads a checkpoint store. `shards` defaults to the replica's count."""
 
     def __init__(self, replica: Replica, stored: StoredBlocks, shards: int | None = None) -> None:
         self._replica = replica
@@ -95,7 +95,7 @@ class _StoreFeed:
         self._shards = shards
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return the next blocks, or a newer base snapshot if the store does not continue from the cursor."""
+        """Return a shard's next model updates, or a newer base snapshot if the store does not have them."""
         at = Cursor(after_epoch, generation)
         blocks = self._stored.read(shard, self._replica.shards, at)
         if blocks:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class ModelWeights(NamedTuple):
     """The weights for one forward pass.
 
-    rows: float32[n, width] by table, aligned with the requested fids. unknown: Missing rows by table.
+    rows: float32[n, width] by table, in the order of the requested IDs. unknown: Missing row counts by table.
     dense: Immutable dense variables by name, all from one version.
     """
 
@@ -25,12 +25,12 @@ class ModelWeights(NamedTuple):
 
 
 class WeightSource(Protocol):
-    """A predictor's source of weights: a replica, possibly with remote parts (serving.sharded.other_parts)."""
+    """A predictor's source of weights: a local replica, possibly combined with partitions on other servers."""
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Read the weights of `fids`. Raises PartAwayError or PartBusyError if a remote part fails."""
+        """Read the weights of feature IDs. Raises PartAwayError or PartBusyError if a remote server fails."""
         ...
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the model is complete, and again if it raises PartAwayError or PartBusyError."""
+        """Call `callback` once the model is loaded. Retry it if it raises PartAwayError or PartBusyError."""
         ...

@@ -1,4 +1,4 @@
-"""The caller of a request, independent of gRPC and HTTP."""
+"""A transport-independent interface to the client of a request, for checking deadlines and disconnects."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Protocol
 
 
 class Caller(Protocol):
-    """A client that waits for a response. A grpc.ServicerContext is one."""
+    """A client that waits for a response. grpc.ServicerContext implements this protocol."""
 
     def is_active(self) -> bool:
         """Return whether the client is still connected and its deadline has not passed."""

@@ -164,7 +164,7 @@ class ModelHandlers:
             self.recommender.warm_up_model()
 
     def _warm_up_model_directly(self, most: int | None = None) -> bool:
-        """Warm up the fast path, and return whether it produced a prediction."""
+        """Warm up the fast request parser and scorer, and return whether they produced a prediction."""
         if self._direct is None:
             return False
         found = None

@@ -1,6 +1,6 @@
 """Impression logging: the items shown, with their features as the model saw them, to be joined with actions.
 
-Only the server that responded knows these values, because a count or price looked up later has changed.
+The server must log the features at prediction time, because counts and prices can change afterward.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class ImpressionLog:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         clock: Clock | None = None,
     ) -> None:
-        """Start the writer. If `sink` raises, those records are lost. `new_id` makes missing request IDs."""
+        """Start the writer thread. Records are lost if `sink` raises. `new_id` generates request IDs."""
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
@@ -103,9 +103,10 @@ class ImpressionLog:
         self._thread.start()
 
     def offer(self, query: Query, prediction: Prediction, request_id: str, caller: Caller) -> str:
-        """Queue the shown candidates of a response, if it is in the sample, and return the request's ID.
+        """Queue a response's shown candidates for logging, subject to sampling, and return the request ID.
 
-        Raises TooLateError if the caller has stopped waiting: it must not get a response without impressions.
+        Raises TooLateError if the client has stopped waiting, so that no response is sent without being
+        logged.
         """
         request_id = request_id or self._new_id()
         if not self._is_in_sample(request_id):
@@ -165,13 +166,13 @@ class ImpressionLog:
         return min(query.size, self._settings.top or query.size)
 
     def _discard(self, unused: Iterable[_Responded]) -> None:
-        """Count unused responses, and free their capacity. The lock must be held."""
+        """Drop responses that the client did not use, and count them in the metrics. Requires the lock."""
         for one in unused:
             self._bytes -= one.size
             self._metrics.impressions_unused.inc(self._shown(one.query, one.prediction))
 
     def _release_overdue(self) -> None:
-        """Queue the responses whose receipts are overdue, or that take too much memory. Most of them were used."""
+        """Log responses without the client's confirmation if it is overdue or if too many are waiting."""
         with self._counting:
             held, now_s = self._held, self._attention.look()
             excess_bytes = self._bytes - _MOST_BYTES // 2
@@ -221,7 +222,7 @@ class ImpressionLog:
 
 
 def _receipt_of(caller: Caller) -> str | None:
-    """Return the receipt that a gRPC call announces, or None."""
+    """Return the ID under which a gRPC client will report whether it used the response, or None."""
     metadata: Any = getattr(caller, "invocation_metadata", tuple)()
     receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
     return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None
@@ -296,5 +297,5 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
 
 
 def _reported(prediction: Prediction) -> str:
-    """Format the model version as each shard's generation.epoch."""
+    """Format the model version as space-separated `generation.epoch` pairs, one per shard."""
     return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)

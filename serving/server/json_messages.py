@@ -31,7 +31,7 @@ Score = Double | None
 
 
 class Thompson(Struct, forbid_unknown_fields=True):
-    """Thompson sampling: each position gets the best sampled score. `scale` multiplies the deviations."""
+    """Thompson sampling: ranks by scores drawn from the posterior. `scale` multiplies the uncertainty."""
 
     scale: Double = 1.0
 
@@ -59,7 +59,12 @@ class Explore(Struct, forbid_unknown_fields=True):
 
 class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
     context: Annotated[Features, Meta(description="Features that all candidates share.")] = {}
-    model: Annotated[str, Meta(description="Model name, or the alias live or candidate.")] = ""
+    model: Annotated[
+        str,
+        Meta(
+            description="Model name, or the alias `live` (the main model) or `candidate` (the challenger)."
+        ),
+    ] = ""
     request_id: Annotated[
         str | Int64,
         Meta(description="ID that feedback refers to. If empty, the server may generate one."),
@@ -129,9 +134,13 @@ class PredictResponse(Struct, kw_only=True, omit_defaults=True):
     model: str
     loss: str
     staleness_s: Annotated[Double, Meta(description="Age of the weights, in seconds.")]
-    newest_event_ts_us: Annotated[Int64, Meta(description="Time of the newest trained event.")]
+    newest_event_ts_us: Annotated[
+        Int64, Meta(description="Time of the newest event that the model was trained on.")
+    ]
     version: ModelVersion
-    unknown_fids: Annotated[dict[str, Int64], Meta(description="Unknown ID count by table.")]
+    unknown_fids: Annotated[
+        dict[str, Int64], Meta(description="Number of feature IDs without an embedding, by table.")
+    ]
     heads: Annotated[dict[str, list[Score]], Meta(description="Predictions by label.")] = {}
     choices: Annotated[list[Choice], Meta(description="Items to show, if exploring.")] = []
     deviations: Annotated[

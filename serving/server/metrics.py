@@ -36,9 +36,9 @@ _AT_ONCE = 32
 
 
 class ServingMetrics:
-    """The metrics of one server, in their own registry.
+    """The Prometheus metrics of one server, in their own registry.
 
-    live: The replica of the live model, which gets all unassigned traffic. Update it when switching models.
+    live: The replica of the main model, as opposed to a challenger. Update it when the main model changes.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -99,7 +99,7 @@ class ServingMetrics:
         )
         self.impressions_unconfirmed = Counter(
             "trilith_serving_impressions_unconfirmed",
-            "Impressions that were written although the receipt that the client announced did not arrive.",
+            "Impressions that were logged although the client never confirmed that it used the response.",
             registry=self.registry,
         )
         self._gauge(
@@ -115,7 +115,7 @@ class ServingMetrics:
         )
         self._gauge(
             "held",
-            "1 while model updates are paused, or held back by the guard.",
+            "1 while model updates are paused by an operator or by the model quality guard, otherwise 0.",
         ).set_function(lambda: float(replica.is_held))
         self._gauge("rows", "Number of embeddings in the live model.").set_function(
             lambda: float(self.live.stats().rows)

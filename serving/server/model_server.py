@@ -1,4 +1,4 @@
-"""A gRPC server for a model, which reports healthy from when the model is loaded until it is withdrawn."""
+"""A gRPC server for a model, which reports healthy from when the model is loaded until shutdown begins."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The models that a replica serves: its own job's, and those of other jobs whose stores it follows."""
+"""The models that a replica serves: its own job's model, and models read from other jobs' checkpoints."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _LIVE_FIRST_S = 60.0
 
 @dataclass(slots=True)
 class _Followed:
-    """Another job's model. `answers` is None until its warm-up prediction has succeeded."""
+    """A model trained by another job. `answers` holds its request handlers once it has warmed up."""
 
     wanted: FollowedModel
     predictor: Predictor
@@ -44,9 +44,9 @@ class _Followed:
 
 
 class ModelSet:
-    """Switches a server to the desired models, each as soon as it is ready. Thread-safe.
+    """Loads the models that a server should serve, and routes traffic to each once it is ready. Thread-safe.
 
-    A model that is not ready gets no traffic, and the job's own model stands in for the live one.
+    If the model chosen for the main traffic is not ready, the job's own model serves that traffic instead.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class ModelSet:
 
     @property
     def awaits_live(self) -> bool:
-        """Whether the live model belongs to another job and is still loading normally for the first time."""
+        """Whether the main model comes from another job and is still in its initial load, without errors."""
         with self._changing:
             live = self._followed.get(self._wanted.live)
             if live is None or live.answers or self._awaited_until_s is None:
@@ -109,7 +109,7 @@ class ModelSet:
         return ModelsReport(wanted.version, live, tuple(statuses))
 
     def stop(self) -> None:
-        """Stop following the other jobs' stores. Their models remain readable."""
+        """Stop reading updates from other jobs' checkpoint stores. Their models remain readable."""
         with self._changing:
             followed = [*self._followed.values()]
         for one in followed:
@@ -139,7 +139,7 @@ class ModelSet:
         return followed
 
     def _prepare(self, one: _Followed) -> None:
-        """Warm up a fully loaded model and start serving it. Runs in the model's follower thread."""
+        """Warm up a fully loaded model and start serving it. Runs in the model's replication thread."""
         answers = None
         try:
             answers = self._server.prepare(one.predictor)

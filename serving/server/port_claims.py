@@ -1,7 +1,7 @@
-"""Port claims, which let one job's replicas share a port during a takeover while excluding other jobs.
+"""Port claims, which let one job's old and new replicas share a port while excluding other jobs.
 
 Linux lets any two processes share a port if both opt in, so two jobs could serve each other's clients. Each
-sharing process therefore holds two abstract socket names: one marks the port as shared, and one its job.
+process therefore binds two abstract Unix sockets: one marks the port as shared, and one identifies the job.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _MOST_SHARING = 64
 
 
 def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
-    """Claim a server's ports for a job and return settings that share them, or use free ports if taken.
+    """Reserve a server's ports for one job, and return its updated settings. Falls back to free ports.
 
-    job: A name unique on this machine. held: Keeps the claims until it is closed.
+    job: A name unique on this machine. held: Keeps the reservations until it is closed.
     """
     fixed = {key: address for key, address in config.ports.items() if address[1]}
     if not fixed or sys.platform != "linux":
@@ -53,7 +53,7 @@ def claim_first(host: str, port: int, claims: ExitStack) -> None:
 
 
 def claim(job: str, key: str, address: tuple[str, int], claims: ExitStack) -> None:
-    """Claim a port that the processes of one job share under the same job-file key.
+    """Reserve a port so that only processes of `job` can share it, for the same setting `key`.
 
     Raises PortUnavailableError if another job or program has the port.
     """
@@ -80,7 +80,7 @@ def _name(*parts: object) -> str:
 
 
 def _take(name: str, numbers: int, claims: ExitStack) -> bool:
-    """Bind a name with the first free suffix below `numbers`. Return False if none is free."""
+    """Bind an abstract Unix socket `name/i` for the first free i < `numbers`. Return False if none is free."""
     holder = claims.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
     for number in range(numbers):
         try:

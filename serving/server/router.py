@@ -41,7 +41,7 @@ class _Models(NamedTuple):
 class ModelRouter:
     """Selects the model for each request. Thread-safe, except that serve() calls must not overlap.
 
-    never_waits: True if it is true of all its models (see ModelHandlers).
+    never_waits: True if no model calls other servers or user functions, or predicts in parallel.
     """
 
     def __init__(self, own: ModelHandlers) -> None:
@@ -86,7 +86,7 @@ class ModelRouter:
         return found.explain(request, caller)
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
-        """Return top-k items from the model that Predict would use, or from the job's own if it has no items."""
+        """Route a Recommend request. If the traffic split picks a model without retrieval, use the job's own."""
         models = self._models
         if not request.model:
             body = request.SerializeToString(deterministic=True)

@@ -1,4 +1,4 @@
-"""The desired and reported states of a server's models. They are full states, not events."""
+"""The models that a server should serve, and the status that it reports for them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class FollowedModel:
 
 @dataclass(frozen=True, slots=True)
 class ServedModels:
-    """The models to serve besides the job's own. `version` increases on every change; see TrafficSplit."""
+    """The desired models of a server: the main (`live`) model, traffic shares, and models from other jobs."""
 
     version: int
     live: str
@@ -41,8 +41,9 @@ class ServedModels:
 
 @dataclass(frozen=True, slots=True)
 class ModelStatus:
-    """The status of one model on a server. answers: Its predictions while the server had several models.
-    newest_event_ts_us: The newest event trained on. fault: Why it is not ready or not current, if so.
+    """The status of one model on a server. answers: Predictions served while the server had several models.
+
+    newest_event_ts_us: The time of the newest event trained on. fault: The model's current error, or None.
     """
 
     name: str
@@ -56,8 +57,8 @@ class ModelStatus:
 
 @dataclass(frozen=True, slots=True)
 class ModelsReport:
-    """A server's report on its models. version: The ServedModels version it has, or 0. live: The model that
-    currently gets unassigned traffic, which is the job's own until the desired one is ready.
+    """A server's report on its models. version: The ServedModels.version that it has applied, or 0. live: The
+    model that gets the main traffic, which is the job's own model until the desired model is ready.
     """
 
     version: int = 0

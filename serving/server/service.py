@@ -83,14 +83,13 @@ class PredictService:
 
 
 class ReceiptsService:
-    """The thread-safe gRPC service that receives clients' receipts (serving.receipts).
+    """The thread-safe gRPC service through which clients report which responses they used.
 
-    It is separate from Predict so that an overloaded server, with the most unused responses, keeps taking
-    them.
+    It is separate from the Predict service, so that an overloaded server still accepts these reports.
     """
 
     def __init__(self, impressions: ImpressionLog | None, tokens: Sequence[TokenSource]) -> None:
-        """Accept Predict's tokens, without their rate limits. Raises SpecError for an unusable token file."""
+        """Create the service, using the tokens without rate limits. Raises SpecError for a bad token file."""
         self._impressions = impressions
         unlimited = [replace(one, calls_per_s=None) for one in tokens]
         self._tokens = Tokens(unlimited, SystemClock()) if tokens else None
@@ -119,4 +118,4 @@ class ReceiptsService:
 
 def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:
     context.abort(grpc.StatusCode[error.code], shortened(str(error)))
-    raise AssertionError("abort raises")
+    raise AssertionError("unreachable: context.abort() should have raised an exception")

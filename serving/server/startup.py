@@ -1,7 +1,6 @@
-"""The first state of a server's ports: alive but not ready, while the model loads and kernels compile.
+"""Placeholder servers that report "alive but not ready" while the model loads and kernels compile.
 
-A port goes from starting to ready when its real server binds it (see `base.rpc.listening`), and to draining
-when that server is withdrawn.
+Each placeholder stops when the real server binds its port (see `base.rpc.listening`).
 """
 
 from __future__ import annotations
@@ -74,4 +73,4 @@ def _reject(_request: bytes, context: grpc.ServicerContext) -> NoReturn:
     context.abort(
         grpc.StatusCode.UNAVAILABLE, "the server is starting and has no model yet; retry shortly"
     )
-    raise AssertionError("abort raises")
+    raise AssertionError("unreachable: context.abort() should have raised an exception")

@@ -1,4 +1,4 @@
-"""Fetch the rows that a replica does not hold from the servers of the other parts, in parallel."""
+"""Fetch the embeddings that a replica does not hold from the servers of other partitions, in parallel."""
 
 from __future__ import annotations
 
@@ -39,29 +39,30 @@ _SILENT_TRIES = 25
 
 
 class _Route(NamedTuple):
-    """Feature IDs grouped by part: part p has fids[starts[p]:starts[p + 1]]. `order` is their origin."""
+    """Feature IDs grouped by partition p into fids[starts[p]:starts[p + 1]]. `order` has their old indices."""
 
     fids: U64
     order: I64
     starts: list[int]
 
     def of(self, part: int) -> slice:
-        """Return the range of a part, numbered from 0."""
+        """Return the slice of `fids` that belongs to a partition, numbered from 0."""
         return slice(self.starts[part], self.starts[part + 1])
 
 
 class OtherParts:
-    """A thread-safe serving.replica.weights.WeightSource that combines the replica `held` with remote parts.
+    """A thread-safe source of weights that combines the local replica `held` with remote model partitions.
 
-    As on a full replica, each row is read either before or after a block. A response reports the version of
-    the part that is furthest behind.
+    Each row is read either before or after a concurrent update. A response reports the version of the
+    partition that is furthest behind.
     """
 
     def __init__(
         self, held: Replica, parts: Sequence[PartClient | None], rule: VersionRule
     ) -> None:
-        """Combine `held` (dense variables and at most one part) with a client per part, None for its own.
-        `rule` decides which versions may be mixed.
+        """Create the source. parts: One client per partition, with None for the partition that `held` stores.
+
+        rule: Decides which model versions may be combined in one response.
         """
         self.held = held
         self._parts = tuple(parts)
@@ -72,7 +73,7 @@ class OtherParts:
         self._closed = threading.Event()
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        """Read rows from all parts. Raises PartAwayError or PartBusyError if a part cannot respond."""
+        """Read rows from all model partitions. Raises PartAwayError or PartBusyError if one cannot respond."""
         routes = {table: self._route(wanted) for table, wanted in fids.items()}
         requested = []
         for part, client in enumerate(self._parts):
@@ -114,7 +115,7 @@ class OtherParts:
         return ModelWeights(rows, held.dense, unknown, self._oldest(tuple(versions)))
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once this replica and all other parts are ready."""
+        """Call `callback` once this replica and the servers of all other model partitions are ready."""
         self.held.when_ready(partial(self._when_reached, callback))
 
     def wait_reached(
@@ -124,9 +125,10 @@ class OtherParts:
         then: Callable[[], object],
         silent_tries: int = 0,
     ) -> bool:
-        """Wait until all parts are reachable, then call `then`. Return False if `stop` is set first.
+        """Wait until all model partitions are reachable, then call `then`. Return False if `stop` is set
+        first.
 
-        `then` is retried if a part fails meanwhile. After `silent_tries` attempts, `notify` logs the reason.
+        `then` is retried if a partition fails. After `silent_tries` attempts, `notify` gets the reason.
         """
         reported, tries = "", 0
         while not stop.is_set():
@@ -144,7 +146,7 @@ class OtherParts:
         return False
 
     def reach(self) -> None:
-        """Check that every part is reachable. Raises PartAwayError or PartBusyError for the first failure."""
+        """Check that every model partition is reachable. Raises PartAwayError or PartBusyError if one is not."""
         for client in self._parts:
             if client is not None:
                 try:
@@ -172,7 +174,7 @@ class OtherParts:
         return _Route(grouped, order, starts.tolist())
 
     def _check(self, version: ModelVersion) -> None:
-        """Raise PartAwayError if this replica itself has fallen too far behind."""
+        """Raise PartAwayError if this replica's model version is too old to combine with other partitions."""
         why = self._rule.rejection(version)
         if why is not None:
             raise PartAwayError(

@@ -1,4 +1,4 @@
-"""A part of a model: the embeddings in a range of buckets, for models too large for one machine."""
+"""A partition of a model's embeddings by feature ID hash, for models too large for one machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WRITTEN = re.compile(r"(\d{1,6})/(\d{1,6})")
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Part `number` (from 1) out of `of`, which covers a range of buckets. Raises ConfigError if invalid."""
+    """Partition `number` (from 1) of a model that is split into `of` parts. Raises ConfigError if invalid."""
 
     number: int
     of: int
@@ -44,7 +44,7 @@ class Part:
 
     @property
     def buckets(self) -> BucketRange:
-        """The range of buckets whose rows this part holds."""
+        """The range of feature ID hash buckets whose embeddings this partition holds."""
         return bucket_ranges(self.of)[self.number - 1]
 
 

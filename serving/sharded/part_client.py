@@ -1,4 +1,4 @@
-"""The client for one part of a model, which reads its rows from any of the part's servers."""
+"""The client for one partition of a model's embeddings, which reads from any server that holds it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _MOST_VERSIONS = 64
 
 
 class PartRows(NamedTuple):
-    """A part's response: for each requested table, the float32[n, width] bytes and the missing row count."""
+    """A model partition's response: the float32[n, width] bytes and the missing row count of each table."""
 
     weights: Sequence[bytes]
     unknown: Sequence[int]
@@ -58,7 +58,7 @@ class PartClient(ServiceClient):
         timeout_s: float = TIMEOUT_S,
         hedge_after_s: float = HEDGE_AFTER_S,
     ) -> None:
-        """Connect to the servers of a part, skipping any whose version `rule` rejects.
+        """Connect to the servers of a model partition, skipping those whose model version `rule` rejects.
 
         Raises ConfigError if there are no targets.
         """

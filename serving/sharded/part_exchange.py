@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class PartExchange:
-    """One replica's row server and clients. `weights` reads all parts, at the addresses given to turn_to()."""
+    """Serves one replica's model partition to its peers, and reads their partitions through `weights`."""
 
     def __init__(
         self,
@@ -84,12 +84,12 @@ class PartExchange:
         self._server.start()
 
     def turn_to(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
-        """Set the addresses of each part's replicas, and whether model updates are being published."""
+        """Set the replica addresses of each model partition, and whether model updates are being published."""
         self._addresses = rows_at
         self._rule.pause(paused=not publishing)
 
     def withdraw(self) -> None:
-        """Keep serving rows, but tell peers to move to other replicas of this part."""
+        """Keep serving rows, but tell peers to move to other replicas of this model partition."""
         self._server.withdraw()
 
     def stop(self) -> None:

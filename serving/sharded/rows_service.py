@@ -1,4 +1,4 @@
-"""The Rows service, through which one part of a model serves its rows to the other Predict servers."""
+"""The Rows service, through which a server shares its partition of the embeddings with other servers."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ class RowsService(pb_grpc.RowsServicer):
             if wanted.table in fids:
                 raise ValueError(f"table {wanted.table!r} is requested twice")
             if len(wanted.fids) % FID_BYTES:
-                raise ValueError(f"{len(wanted.fids)} bytes are not a whole number of IDs")
+                raise ValueError(
+                    f"the request has {len(wanted.fids)} bytes of feature IDs, which is not a whole "
+                    "number of 8-byte IDs"
+                )
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
         found = self._replica.read(fids)
         return pb.ReadRowsResponse(
@@ -141,4 +144,4 @@ class RowsServer(ModelServer):
 
 def _abort(context: grpc.ServicerContext, code: grpc.StatusCode, why: str) -> NoReturn:
     context.abort(code, shortened(why))
-    raise AssertionError("abort raises")
+    raise AssertionError("unreachable: context.abort() should have raised an exception")

@@ -1,4 +1,4 @@
-"""Rules for which versions of a model's parts may be combined in one response."""
+"""Rules for which versions of a model's partitions may be combined in one response."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SPREADING_S = 5.0
 
 
 class VersionRule(Protocol):
-    """A thread-safe rule that decides whether a part's model version may be used."""
+    """A thread-safe rule that decides whether a model partition's version may be used in a response."""
 
     def rejection(self, version: ModelVersion) -> str | None:
         """Return why rows of this version must not be used, or None if they may be."""
@@ -24,7 +24,7 @@ class VersionRule(Protocol):
 
 
 class OneVersion:
-    """A rule that requires all parts to serve the same checkpoint."""
+    """A rule that requires all partitions of a model to serve the same checkpoint."""
 
     def __init__(self, version: ModelVersion) -> None:
         self._wanted = version
@@ -42,10 +42,10 @@ class OneVersion:
 
 
 class SpreadingVersions:
-    """A rule for parts of a live model: epochs may differ, but generations only while a change propagates.
+    """A rule that lets the partitions of a model in training differ in version, unless one missed a rollback.
 
-    A part stuck at an older generation may hold updates that a rollback undid. Different shard counts are not
-    a conflict, so both are accepted while replicas switch.
+    A rollback or failover raises a shard's generation number. A partition that stays at an older generation
+    for `spreading_s` is rejected. Versions with different shard counts are not compared.
     """
 
     def __init__(self, model: str, clock: Clock, spreading_s: float = SPREADING_S) -> None:
@@ -58,7 +58,7 @@ class SpreadingVersions:
         self._is_paused = False
 
     def pause(self, *, paused: bool) -> None:
-        """Suspend the check while publishing is paused, when a new server may be ahead of the others."""
+        """Turn the version check off or on. While updates are paused, servers' versions may differ."""
         if self._is_paused and not paused:
             with self._lock:
                 self._newest = {}

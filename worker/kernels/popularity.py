@@ -20,7 +20,7 @@ BINS, _PER_STEP = 1_024, 64.0
 
 @kernel
 def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
-    """Set places[i] (int64[n]) to the row of fids[i], adding rows until full (then -1). Return the row count.
+    """Find or add each feature ID's row, write it to `places` (-1 if full), and return the new row count.
 
     keys: uint64[capacity], with `known` in use. index: int32[power of two > capacity], a hash table of rows.
     """
@@ -41,7 +41,7 @@ def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
 def _lately(
     rows: U32, row: Int, tick: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
-    """Return the count of an outcome in the window that ends at `tick`."""
+    """Return an item's views (outcome 0) or clicks (outcome 1) in the sliding window ending at time `tick`."""
     at = row * layout.width
     last = np.int64(load(rows, at + LAST))
     if last == 0:

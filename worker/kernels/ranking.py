@@ -10,10 +10,10 @@ from trilith.base.jit.decorators import called_with, kernel
 
 @kernel
 def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None:
-    """Write each example's impression number, ascending from 0, to `numbers` (int64[n]).
+    """Group examples into impressions, and write each example's impression number (from 0) to `numbers`.
 
-    keys: uint64[n], ascending. places: int64[n], ascending within a key. An impression has a single key and
-        spans fewer than `reach` positions.
+    keys: uint64[n], sorted. places: int64[n], stream positions, ascending within a key. The examples of an
+        impression have the same key and are fewer than `reach` positions apart.
     """
     number, first = np.int64(-1), np.int64(0)
     for i in range(keys.shape[0]):
@@ -28,7 +28,8 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
 def rank_impressions(
     scores: F32, clicked: Bool, begins: I64, ideal: F64, unit: float, sums: I64
 ) -> None:
-    """Write each impression's terms of the worker.metrics.ranking sums to `sums` (int64[m, 7]).
+    """Compute each impression's counts, AUC, nDCG and reciprocal rank, and write them to `sums` (int64[m,
+    7]).
 
     scores: float32[n], descending within an impression. begins: int64[m + 1], impression offsets.
     ideal: float64[k + 1], the DCG of i clicks in the top positions. Metrics average over all orders of ties.

@@ -27,11 +27,11 @@ def add_scores(
     histogram: I64,
     weighted: I64,
 ) -> None:
-    """Add examples to the metric sums of their rows, or of row 0 if `rows` is empty.
+    """Add examples to the running sums for log loss, calibration and AUC of each group of examples.
 
-    logits: float64[n] within +-limit. labels: bool[n]. rows: int64[n] or empty.
+    logits: float64[n] within +-limit. labels: bool[n]. rows: int64[n], each example's group, or empty for 0.
     examples, losses, predictions: int64[n_rows], the last two in units of 1 / unit.
-    histogram: int64[n_rows * 2 * n_bins], by row, label and bin.
+    histogram: int64[n_rows * 2 * n_bins], by group, label and bin.
     weights: int64[n] in units of 1 / weight_unit, or empty if unweighted. With weights, the histogram sums
         weights, `losses` and `predictions` get only the fractional parts, and `weighted` (int64[3 * n_rows])
         gets their integer parts and the number of positives.

@@ -304,7 +304,7 @@ def test_without_targets_the_error_says_why() -> None:
     targets = Targets()
     retry = RetrySettings(rounds=2, first_s=0.001)
     with PredictClient(targets, timeout_s=DEADLINE_S, retry=retry) as client:
-        with pytest.raises(NoReplicaError, match="no server is known; none is ready"):
+        with pytest.raises(NoReplicaError, match="no server to send the request to; none is ready"):
             _predict(client)
         targets.error = OSError("the job is away")
         with pytest.raises(NoReplicaError, match="the job is away"):

@@ -147,7 +147,7 @@ _OK = {"position": 1}
         (
             {"position": 1, "price": 2},
             {"price": 1},
-            r"'price': appears in both the context and the candidates",
+            r"'price': this feature appears in both the context and the candidates",
         ),
     ],
 )
@@ -200,12 +200,14 @@ def test_a_packed_context_is_one_example() -> None:
     ):
         _read(pb.PredictRequest(packed=packed))
     twice = pb.PackedFeatures(context=[], candidates=[other, other])
-    with pytest.raises(FeatureValueError, match="'item_id': appears in two columns"):
+    with pytest.raises(FeatureValueError, match="'item_id': the feature appears in two columns"):
         _read(pb.PredictRequest(packed=twice))
 
 
 def test_a_value_without_content_is_rejected() -> None:
-    with pytest.raises(FeatureValueError, match="'item_id', candidate 0: has no value"):
+    with pytest.raises(
+        FeatureValueError, match="'item_id', candidate 0: the feature was sent without a value"
+    ):
         _read(_json('{"candidates": [{"features": {"item_id": {}}}]}'))
 
 

@@ -124,7 +124,7 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
         ({**USUAL, "event_ts_us": 1_800_000_000}, "looks like seconds"),
         ({**USUAL, "event_ts_us": 1_800_000_000_000}, "looks like milliseconds"),
         ({**USUAL, "event_ts_us": 1_800_000_000 * 10**9}, "looks like nanoseconds"),
-        ({**USUAL, "explore": {}}, "explore has no policy"),
+        ({**USUAL, "explore": {}}, "field specifies no policy"),
         ({**USUAL, "explore": {"thompson": {}, "ucb": {}}}, "several policies"),
         ({**USUAL, "candidates": [{}] * 10_001}, "accepts at most 10000"),
     ],

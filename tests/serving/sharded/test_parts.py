@@ -289,7 +289,10 @@ def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
     ("tables", "said"),
     [
         ([pb.WantedRows(table="other")], "unknown table 'other'"),
-        ([pb.WantedRows(table=TABLE, fids=b"123")], "3 bytes are not a whole number of IDs"),
+        (
+            [pb.WantedRows(table=TABLE, fids=b"123")],
+            "3 bytes of feature IDs, which is not a whole number",
+        ),
         ([pb.WantedRows(table=TABLE)] * 2, "is requested twice"),
     ],
 )
