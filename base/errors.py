@@ -71,7 +71,7 @@ class TableFullError(PsError):
 
 
 class PositionGapError(PsError):
-    """A push does not start at the stream offset that the shard expects. No update was applied."""
+    """A push skips or overlaps the stream offsets that the shard has applied. No update was applied."""
 
     def __init__(self, partition: str, expected: int, begin: int, end: int) -> None:
         self.partition = partition
@@ -102,7 +102,7 @@ class BlockError(PsError):
 
 
 class BlockGapError(BlockError):
-    """A block does not directly follow the reader's cursor. The reader must reload a base snapshot."""
+    """A block of model updates is out of sequence, so its reader must reload a full snapshot."""
 
     def __init__(self, shard: int, expected: int, found: int) -> None:
         self.shard = shard
@@ -115,11 +115,11 @@ class BlockGapError(BlockError):
 
 
 class ForeignBlockError(BlockError):
-    """A block belongs to a different model, shard or generation."""
+    """A block of model updates belongs to another model, shard or shard leader."""
 
 
 class CorruptBlockError(BlockError):
-    """A serialized block is truncated or corrupt."""
+    """A serialized block of model updates is truncated or corrupt."""
 
 
 class StoreError(PsError):
@@ -204,7 +204,7 @@ class IncompatibleModelError(StoreError):
 
 
 class SealInProgressError(PsError):
-    """An epoch is still being sealed. Call gather() until it finishes."""
+    """The shard is still collecting the changes of a sync epoch. Call gather() until it finishes."""
 
 
 class JobBusyError(PsError):
@@ -238,7 +238,7 @@ class ShardUnavailableError(PsError):
 
 
 class NotLeadingError(PsError):
-    """A request for a shard's leader reached another process. Refresh the routing table."""
+    """A request reached a process that is not the shard's leader. The caller must refresh its routing table."""
 
     def __init__(self, where: str, requested: str, holds: str) -> None:
         self.where = where

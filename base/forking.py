@@ -44,10 +44,12 @@ def serve_forks(
     run: Callable[[ProcessChannel], object],
     channel: ProcessChannel | None = None,
 ) -> None:
-    """Handle the parent's messages until it closes the channel, which defaults to that of `start_fork_server`.
+    """Run the fork server's message loop until the parent process closes the channel.
 
-    A message with a socket forks a child that calls `run` with that socket, and gets the child's pid as reply.
-    Any other message gets the result of `prepare`, which receives the exception if a message cannot be unpickled.
+    prepare: Handles each message without a socket, or the exception if unpickling fails, and returns the
+        reply.
+    run: Runs in a newly forked child for each message with a socket. The reply is the child's process ID.
+    channel: The channel to the parent, by default the one that `start_fork_server` created.
     """
     # The parent handles signals to the process group, and stops its children in order.
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -77,7 +79,7 @@ def serve_forks(
 
 
 def _run_child(run: Callable[[ProcessChannel], object], end: int) -> NoReturn:
-    """Exit without the parent's exit handlers."""
+    """Call `run` in the forked child, then exit without running the parent's exit handlers."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     code = 0
     try:

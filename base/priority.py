@@ -12,17 +12,17 @@ _LEARNING = 5
 
 
 def run_behind_training() -> None:
-    """Lower the priority of this thread and its future children below training, for saving checkpoints.
+    """Give this thread, and any threads that it starts, a lower CPU priority than training.
 
-    A writer waits for the disk many times per second, and would otherwise preempt training on each wake-up.
+    Checkpoint writers use this, because they wake up often and would preempt training each time.
     """
     _give_way(_SAVING)
 
 
 def run_behind_serving() -> None:
-    """Lower the priority of this thread and its future children below shards, replicas and coordinator.
+    """Give this thread, and any threads that it starts, a lower CPU priority than request handling.
 
-    Training uses all the CPU that it can get, which must not delay requests or failover.
+    Training threads use this so that they do not delay shards, serving replicas or the coordinator.
     """
     _give_way(_LEARNING)
 

@@ -49,7 +49,7 @@ class Parcel:
 
 
 def _opened(file: int) -> Any:
-    """Deserialize a parcel. Its arrays are copy-on-write."""
+    """Deserialize the value in a Parcel's in-memory file. Arrays are mapped copy-on-write."""
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
     count = int.from_bytes(whole[:8], "little")
     sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
@@ -108,7 +108,10 @@ class ProcessChannel:
         return True
 
     def receive(self) -> tuple[Any, list[int]]:
-        """Receive a (value, file descriptors) pair, which the caller must close. Raises EOFError at the end."""
+        """Return the next value and its file descriptors, which the caller must close.
+
+        Raises EOFError once the channel is closed.
+        """
         try:
             said, files, _, _ = socket.recv_fds(
                 self._end, 1, MOST_FILES + 1, socket.MSG_CMSG_CLOEXEC
@@ -124,7 +127,7 @@ class ProcessChannel:
             os.close(parcel)
 
     def leave(self) -> None:
-        """Close this process's copy of the socket, without affecting the process that it was forked from."""
+        """Close this process's copy of the socket after a fork. The parent's copy stays open."""
         self._end.close()
 
     def end(self) -> None:

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 HIDDEN = "***"
 # An error text that is appended to the name of the malformed value.
-ALMOST_A_URL = "has a user name before an @, but no :// after its scheme; add ://"
+ALMOST_A_URL = "has a user name and password but no :// after the URL scheme; add ://"
 
 # Input may be long and untrusted, so every pattern is bounded or anchored to run in linear time.
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/{1,3})(.*)", re.DOTALL)

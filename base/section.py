@@ -1,8 +1,8 @@
 """Declare sections of the job file as frozen dataclasses, next to the code that uses them.
 
-Each setting is declared once, with its name, type, job-file key, description, examples and bounds. job
-validates job files against these with pydantic; sections built in Python are not validated. Only processes
-that read a job file load pydantic.
+Each setting is declared once, with its name, type, job-file key, description, examples and bounds. The
+`trilith.job` package validates job files against these declarations with pydantic. Sections built in Python
+are not validated. Only processes that read a job file load pydantic.
 
 Import the types of keys at run time, not under TYPE_CHECKING, because pydantic inspects them.
 """
@@ -36,9 +36,10 @@ def key(
 ) -> Any:
     """Declare a dataclass field as a job-file key.
 
-    description: One sentence for the reference. examples: Values as a job file writes them.
-    name: The key, if it differs from the attribute (which may carry a unit suffix).
-    kw_only: Needed if a key without a default follows. more: Bounds, as for pydantic.Field.
+    description: One sentence for the reference documentation.
+    examples: Example values, as written in a job file.
+    name: The key, if it differs from the attribute name.
+    more: Bounds and other arguments for pydantic.Field.
     """
     about = {"description": description, "examples": [*examples], **more}
     if name is not None:
@@ -69,7 +70,7 @@ def section(cls: type[_S]) -> type[_S]:
 
 
 def _read_section(cls: type, source: object, handler: Any) -> Any:
-    """See pydantic.GetCoreSchemaHandler."""
+    """Build the pydantic schema that validates a section's keys and then constructs the section."""
     from pydantic_core import PydanticCustomError, core_schema
 
     del source
@@ -201,7 +202,7 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
 class written_as:  # noqa: N801  # reads as a part of an annotation
     """An annotation for a key whose type in the job file differs from its type at run time.
 
-    job converts the value before any other code sees it.
+    The `trilith.job` package converts the value while it loads the file.
     """
 
     def __init__(self, form: Any) -> None:

@@ -1,4 +1,4 @@
-"""Parse and format durations and sizes, and mark routine messages."""
+"""Parse and format durations and sizes. Also defines Routine, a marker for progress messages."""
 
 from __future__ import annotations
 

@@ -49,8 +49,9 @@ class ShardActorSpec:
 
 
 class ShardActor:
-    """A Ray actor that implements ShardPort. The caller applies ray.remote, and must set max_concurrency
-    above 1 so that hello() and seal() do not wait for a restore.
+    """A Ray actor that hosts one parameter server shard.
+
+    Apply ray.remote with max_concurrency above 1, so that hello() and seal() do not wait for a restore.
     """
 
     def __init__(self, spec: ShardActorSpec) -> None:

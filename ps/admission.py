@@ -66,14 +66,14 @@ FilterArrays = tuple["U8", "F64", "U8", "U16", "I64", "I64", "U64"]
 
 
 class AdmissionFilter:
-    """The admission policies of one table, with a sketch that counts occurrences of feature IDs.
+    """The admission policies of one table, with a sketch that counts recent occurrences of feature IDs.
 
     The kernel ps.kernels.admit.admits updates the arrays, which are part of the shard's state.
 
     slots: The policy for each slot number. Other slots admit every ID.
-    remembered_fids: The distinct IDs per period of the sketch. Each takes 32 bytes, committed on first use,
-        and the total is rounded up to a power of two.
-    window_s: Occurrences expire after 0.5 to 1 times this span of event time. None sets no time limit.
+    remembered_fids: The number of distinct IDs that the sketch counts before older counts age out. Each takes
+        32 bytes, committed on first use, and the total is rounded up to a power of two.
+    window_s: Occurrences expire after 0.5 to 1 times this much event time. None sets no time limit.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class AdmissionFilter:
 
     @property
     def arrays(self) -> FilterArrays:
-        """The arguments of admits(), in order, starting at slot_policy."""
+        """The filter's arrays, in the order in which the kernel admits() takes them."""
         return (
             self._slot_policy,
             self._policies,
@@ -156,7 +156,7 @@ class AdmissionFilter:
         return int(sketch.sketch_count(np.uint64(fid), cells, wide_cells, periods, clock))
 
     def delta(self) -> FilterDelta | None:
-        """Return a copy of the sketch lines changed since the last delta, or None if no slot counts IDs."""
+        """Return the sketch's cache lines that changed since the last call, or None if no slot counts IDs."""
         if not self._counts:
             return None
         lines = self._changed_lines()
@@ -164,10 +164,7 @@ class AdmissionFilter:
         return self._taken(lines)
 
     def export(self) -> FilterDelta | None:
-        """Return a copy of the sketch lines of the current and the previous period.
-
-        Older lines have expired and are omitted. The next delta is not affected.
-        """
+        """Return a copy of the sketch's unexpired counts, without affecting change tracking."""
         if not self._counts:
             return None
         periods = self._periods
@@ -175,9 +172,9 @@ class AdmissionFilter:
         return self._taken(np.flatnonzero(counting))
 
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
-        """Copy another filter's lines and clock into this one, without marking them as changed.
+        """Copy another filter's counts and clock into this filter, without marking them as changed.
 
-        With `replace`, the delta is a full export and all other lines are cleared. A filter that counts
+        With `replace`, the delta is a full export and all other counts are cleared. A filter that counts
         nothing ignores the delta. Raises SpecError if the configurations differ, and ShapeError or
         CorruptBlockError if the delta is malformed. The filter is unchanged after an error.
         """
@@ -197,10 +194,10 @@ class AdmissionFilter:
         )
 
     def merge(self, delta: FilterDelta) -> None:
-        """Merge another filter's export into this one, for resharding.
+        """Merge another filter's exported counts into this filter, for resharding.
 
-        Each count becomes the larger of the two. Periods are aligned by age rather than by number, and the
-        later clock is kept. Lines are not marked as changed. Raises the same errors as apply().
+        Each count becomes the larger of the two, and the later clock is kept. The counts are not marked as
+        changed. Raises the same errors as apply().
         """
         self.check(delta)
         if not self._counts:
@@ -224,17 +221,17 @@ class AdmissionFilter:
         )
 
     def mark_all(self) -> None:
-        """Mark every line as changed, so that the next delta includes all of them."""
+        """Mark the whole sketch as changed, so that the next delta() returns all of it."""
         whole, rest = divmod(self._lines, _WORD_BITS)
         self._changed[:whole] = np.uint64(2**64 - 1)
         if rest:
             self._changed[whole] = np.uint64((1 << rest) - 1)
 
     def mark_different(self, other: AdmissionFilter) -> None:
-        """Mark the lines that a reader of `other` needs in order to catch up with this filter.
+        """Mark the sketch's cache lines that differ from `other` as changed, so that the next delta has them.
 
-        These are the lines that differ, and the lines that have expired only in `other`, because export()
-        omits those. If the configurations differ, all lines are marked.
+        Lines that have expired only in `other` are marked too. If the configurations differ, all lines are
+        marked.
         """
         if (self._lines, self._clock[sketch.WIDE]) != (other._lines, other._clock[sketch.WIDE]):
             self.mark_all()
@@ -305,11 +302,11 @@ class AdmissionFilter:
 
     @property
     def _periods(self) -> I64:
-        """A view of every line's period."""
+        """A view of the counting period in which each cache line of the sketch was last written."""
         return self._cells.view(np.int64)[:: sketch.LINE_BYTES // _HEADER_BYTES]
 
     def _changed_lines(self) -> I64:
-        """Return the numbers of the changed lines in ascending order."""
+        """Return the indexes of the sketch's changed cache lines in ascending order."""
         words = np.flatnonzero(self._changed)
         octets = self._changed[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
         which, bit = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
@@ -337,7 +334,7 @@ _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
 
 
 def _this_and_last(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:
-    """Return the counts of this period and the previous one, as cells[n, k], for uint8[n, 64] lines."""
+    """Extract the counts of the current and the previous period from the sketch's cache lines, uint8[n, 64]."""
     periods = lines[:, :_HEADER_BYTES].copy().view(np.int64)[:, 0]
     counted = cast("U8 | U16", lines[:, _HEADER_BYTES:].copy().view(cell))
     half = counted.shape[1] // 2

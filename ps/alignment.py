@@ -1,8 +1,8 @@
-"""Event-time alignment: the windows in which a job's workers read the stream together (ADR 0071).
+"""Event-time alignment, which keeps a job's workers at about the same event time in the stream (ADR 0071).
 
-Each worker reports the event times of its next records. When all have finished the current window, the next one opens at
-the earliest of these times. Times are ticks of two seconds (ps.kernels.counters). The state is volatile: after a failover,
-workers resume from the shards' positions and report again.
+Workers train in shared windows of event time. Each worker reports the event times of its next records. When
+all have finished the current window, the next one opens at the earliest reported time. Times are measured in
+ticks of two seconds. The state is not saved, so workers report again after a failover.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A worker's report of its progress in event time.
+    """A worker's report of its progress in event time. Times are in ticks of two seconds.
 
-    reader: The generation and first partition, which identify the worker's assignment.
+    reader: The worker's generation and first partition, which identify its assignment.
     state: `waiting` for a window, has `read` its batch's statistics in the current window, or is `idle`.
     ticks: The event times of a waiting worker's 1st, 2nd, 4th, 8th, ... next example.
-    fits_until: The last tick up to which the worker's records fit into one batch.
+    fits_until: The latest event time up to which the worker's records fit into one batch.
     is_live: Whether the worker has ever caught up with a live stream, which limits how long it waits.
     """
 
@@ -68,10 +68,10 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A worker's permission to train on records with event times up to the tick `end`.
+    """A worker's permission to train on records up to the event time `end`, in ticks of two seconds.
 
     batch_size: The maximum number of examples per batch, or None for no limit.
-    has_barrier: Whether the worker must report `read` and get a response before it pushes.
+    has_barrier: Whether the worker must wait for all workers to read their statistics before it pushes.
     is_behind: Whether the shards may hold events that are later than the worker's records.
     """
 
@@ -90,7 +90,7 @@ class Trained(NamedTuple):
 
 @dataclass(slots=True)
 class _Reader:
-    """A worker's state. since_s is its last report's time. is_skipped means that others no longer wait."""
+    """The aligner's record of one worker. `is_skipped` means that other workers no longer wait for it."""
 
     partitions: set[str]
     since_s: float
@@ -104,7 +104,7 @@ class _Reader:
 
     @property
     def tick(self) -> int | None:
-        """The tick of the worker's next record, as of its last request for a window."""
+        """The event time of the worker's next record in two-second ticks, as last reported."""
         return None if self.report is None else self.report.ticks[0]
 
 
@@ -130,9 +130,9 @@ class Aligner:
     _horizon: int = -1
 
     def report(self, report: Report, now_s: float, trained: Trained) -> Window | None:
-        """Record a worker's state, and return its window, or None if it must wait.
+        """Record a worker's report, and return its next event-time window, or None if it must wait.
 
-        A report may be repeated, but without its membership, which would reset the reader.
+        A repeated report must omit `membership`, which would register the worker again.
         """
         records = trained.records
         if report.membership is not None:
@@ -161,7 +161,7 @@ class Aligner:
         return window
 
     def _granted(self, window: Window, report: Report, records: int) -> Window:
-        """Count a window that a worker fetches, and return it with its limit on the batch size."""
+        """Update the alignment metrics for a granted window, and return the window with its batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         ticks = [one.tick for one in self._readers.values() if one.state != "idle"]
         slowest = min(tick for tick in ticks if tick is not None)
@@ -179,7 +179,7 @@ class Aligner:
     def _join(
         self, key: tuple[int, str], member: Membership, now_s: float, trained: Trained
     ) -> None:
-        """Add a reader. A previous owner of its partitions stays registered while it owns any others."""
+        """Register a worker, and remove its partitions from their previous owners."""
         if self._rules is not None and member.stage < self._rules.stage:
             return
         if self._rules is None or member.stage > self._rules.stage:
@@ -225,7 +225,7 @@ class Aligner:
             reader.state = "working"
 
     def _advance(self, now_s: float, records: int) -> None:
-        """Stop waiting for readers that are overdue, and open the next window if all others are ready."""
+        """Skip workers that have timed out, and open the next time window if all others are ready."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         timeout_s = self._rules.timeout_s
         readers = [one for one in self._readers.values() if not one.is_skipped]
@@ -292,14 +292,14 @@ def _budget(rules: Membership, records: int, workers: int) -> float:
 
 
 def _holds_back(reader: _Reader, waiting: _Reader | None) -> bool:
-    """Return whether a reader has records that are earlier than those of a waiting one."""
+    """Return whether the worker `reader` is behind the worker `waiting` in event time."""
     if waiting is None or waiting.tick is None or reader.state == "idle":
         return False
     return reader.tick is None or reader.tick < waiting.tick
 
 
 def _tick_after(reports: list[Report], examples: float) -> int:
-    """Estimate the tick by which the workers together have this many examples."""
+    """Estimate the event time, in ticks, up to which the workers together have this many examples."""
     ticks = np.concatenate([one.ticks for one in reports])
     more = np.concatenate([2.0 ** np.arange(-1, len(one.ticks) - 1).clip(0) for one in reports])
     order = np.argsort(ticks, kind="stable")

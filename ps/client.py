@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """Fids grouped by shard: shard s owns fids[starts[s]:starts[s + 1]], and fids == requested[order]."""
+    """Feature IDs grouped by shard. Shard s owns fids[starts[s]:starts[s + 1]], and fids == requested[order]."""
 
     fids: U64
     order: I64
@@ -147,7 +147,7 @@ class RoutingClient:
         )
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Record the generation of each partition's owner on every shard. Safe to retry."""
+        """Tell every shard which worker generation owns each partition, so that it rejects older workers."""
         for shard in self.shards:
             shard.fence(owners)
 
@@ -160,16 +160,16 @@ class RoutingClient:
         return oldest(self.all_positions())
 
     def all_positions(self) -> tuple[Positions, ...]:
-        """Return the stream positions of every shard, in shard order. A missing partition has offset 0.
+        """Return the stream offsets of every shard, in shard order. A missing partition has offset 0.
 
-        A resuming worker starts at the lowest offset, and none of its batches may cross a shard's position.
+        A resuming worker starts at the lowest offset, and must split its batches at each shard's offset.
         """
         reached = [shard.positions() for shard in self.shards]
         partitions = sorted({partition for positions in reached for partition in positions})
         return tuple({name: each.get(name, 0) for name in partitions} for each in reached)
 
     def _joined(self, held: dict[str, F32]) -> dict[str, F32]:
-        """Join the slices among pulled variables. The first pull shows which variables are sliced."""
+        """Reassemble the pulled dense variables that are split across shards."""
         if self._sliced is None and held:
             self._sliced = frozenset(one.name for one in map(slice_of, held) if one is not None)
         return join_weights(held) if self._sliced else held
@@ -231,7 +231,7 @@ class RoutingClient:
 
 
 def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
-    """Return the origin with the version of one shard."""
+    """Return a copy of `origin` that keeps only the weight version of the given shard."""
     return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 

@@ -1,8 +1,9 @@
-"""Delay compensation for rows (ADR 0070).
+"""Delay compensation, which corrects embedding gradients that were computed from stale weights (ADR 0070).
 
-Other workers may move a row between a pull and the push of its gradient g. To second order, the gradient is now
-g + H (w_now - w_pulled), and g g^T estimates the Hessian H (Zheng et al. 2017, arXiv 1609.08326). That is g times a scalar,
-so a push carries only one more float for each row: the dot product of g and the pulled row.
+Other workers may update a row between a pull and the push of its gradient g. To second order, the gradient is
+now g + H (w_now - w_pulled), and g g^T estimates the Hessian H (Zheng et al. 2017, arXiv 1609.08326). The
+result is a multiple of g, so a push needs only one more float per row: the dot product of g and the pulled
+row.
 """
 
 from __future__ import annotations

@@ -79,10 +79,10 @@ class DenseSpec:
 
 @dataclass(slots=True)
 class _OpenStep:
-    """A variable's latest optimizer step, which concurrent pushes may still join.
+    """A dense variable's latest optimizer step, to which the gradients of concurrent pushes can be added.
 
-    version, before: The shard's version and the variable's words at the start. total: The weighted gradient
-        sum.
+    version, before: The shard's version and the variable's weights and optimizer state before the step.
+    total: The weighted sum of the step's gradients.
     """
 
     version: int
@@ -131,9 +131,9 @@ class _Variable:
         return self.words[self.spec.size :]
 
     def joined(self, grad: F32, origin: Origin, version: int) -> F32:
-        """Return the gradient of the step that a delayed push belongs to, and undo that step if it was applied before.
+        """Return a push's gradient, averaged with the gradients of concurrent pushes (ADR 0070).
 
-        Pushes that were pulled before a step began are one large batch, so they make one step with their mean (ADR 0070).
+        If the push's weights were pulled before the latest optimizer step, that step is undone first.
         """
         step, weighted = self.step, grad * np.float32(origin.weight)
         if step is None or origin.versions[0] > step.version:
@@ -150,7 +150,7 @@ class _Variable:
 
 
 def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
-    """Initialize a variable, or a flat one with the initial values of its slice."""
+    """Initialize a dense variable, or only this shard's slice if the variable is split across shards."""
     whole = _Variable(spec, seed)
     if spec.held is None:
         return whole
@@ -201,7 +201,7 @@ class DenseStore:
     ) -> None:
         """Update variables with gradients that have passed check().
 
-        origin: The origin of delayed gradients. version: The number of pushes that the shard has applied.
+        origin: The weight version at which stale gradients were computed. version: The shard's push count.
         """
         for name, grad in grads.items():
             variable = self._variables[name]
@@ -221,16 +221,16 @@ class DenseStore:
             variable.moved = True
 
     def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
-        """Return a variable's (spec, words, hyper) for a kernel that trains one example at a time.
+        """Return a variable's spec, storage and hyperparameters, so that a kernel can update it in place.
 
-        `words` is the store's own float32 array of weights and then state. The variable is marked as changed.
+        The storage holds the float32 weights, then the optimizer state. The variable is marked as changed.
         """
         variable = self._known(name)
         variable.moved, variable.step = True, None
         return variable.spec, variable.words, variable.hyper
 
     def seal(self) -> dict[str, DenseDelta]:
-        """Return copies of the variables that changed since the last seal, and clear the change marks."""
+        """Return copies of the variables that changed since the previous call, and reset change tracking."""
         moved = {name: v.delta() for name, v in self._variables.items() if v.moved}
         for variable in self._variables.values():
             variable.moved = False

@@ -40,7 +40,7 @@ class Slice(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The slice's name in blocks and messages."""
+        """The name that identifies the slice in model updates and messages."""
         return f"{self.name}[{self.shard}/{self.shards} of {'x'.join(map(str, self.shape))}]"
 
     @property
@@ -116,12 +116,12 @@ def join_weights(held: Mapping[str, F32]) -> dict[str, F32]:
 
 
 def join_on_read(held: Mapping[str, F32], before: Mapping[str, F32]) -> Mapping[str, F32]:
-    """Return the weights of whole variables, and join each one when it is first read.
+    """Return a mapping of dense weights that reassembles each variable from its slices on first access.
 
-    A replica gets a block from every shard in each epoch. Joining after each block would copy the variable once a shard.
+    Reassembling lazily avoids one copy of the variable for each shard's update.
 
-    before: the previous result. A variable stays the same array if none of its slices was replaced. It also keeps its
-        previous weights while a slice is missing, which happens when a job starts to slice it.
+    before: The previous result. A variable keeps its previous array if its slices are unchanged or
+        incomplete.
     """
     whole, sliced = _grouped(held)
     incomplete = {name_of(key) for key in held} - whole.keys() - sliced.keys()
@@ -151,7 +151,7 @@ class _Unjoined:
 
 
 class _JoinedOnRead(Mapping[str, F32]):
-    """Whole variables by name. Thread-safe: threads that race only join the same slices twice."""
+    """A thread-safe mapping of dense variables by name, each reassembled from its slices on first access."""
 
     def __init__(self, variables: Mapping[str, F32 | _Unjoined]) -> None:
         self.variables = variables
@@ -194,7 +194,7 @@ def _grouped(
 
 
 def _state_of(value: DenseDelta) -> tuple[F32, F32]:
-    """Return the state of the elements, float32[k, size], and the state that they share (Adam's step count)."""
+    """Split optimizer state into per-element values, float32[k, size], and shared values."""
     size = value.weights.size
     k = value.state.size // size
     return value.state[: k * size].reshape(k, size), value.state[k * size :]

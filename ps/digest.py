@@ -14,10 +14,11 @@ if TYPE_CHECKING:
 
 
 def digest_of(base: Block) -> str:
-    """Return a hex digest of a base block's rows, filters, dense variables, positions and event clock.
+    """Return a hex digest of a shard snapshot's rows, filters, dense variables, stream offsets and event
+    clock.
 
-    Row order, epochs, generations and counters are ignored. Only the sum of the positions is hashed, so the
-    same records in the same order give the same digest, however they are split into files.
+    Row order, sync epochs, generations and counters are ignored. Only the sum of the offsets is hashed, so
+    the digest does not depend on how the records are split into files.
     """
     digest = xxhash.xxh3_128()
     for name, rows in sorted(base.tables.items()):

@@ -1,10 +1,10 @@
-"""The order of events within a tick, which decides which of two is the latest (ADR 0078). Loads no kernels.
+"""Sort keys that order the events within one two-second time bucket (ADR 0078). Loads no kernels.
 
-An order is an integer of 60 bits. From the highest bits down it holds:
+A key, called an order, is an integer of 60 bits. From the highest bits down it holds:
 
-- the microseconds since the start of the tick;
-- the rank of the event's partition, from 1 on, if several workers read the stream. A single worker reads in stream order
-  anyway, and uses 0: such an event follows all known events of the same microsecond;
+- the microseconds since the start of the time bucket;
+- the rank of the event's partition, starting at 1, if several workers read the stream. A single worker uses
+  0, which places the event after all known events of the same microsecond;
 - a sequence number, which counts an ID's events with the same time and rank.
 
 Rows store orders in their last words. Rows of releases up to 499ec90 had none, and are read with orders of 0.
@@ -24,7 +24,7 @@ TICK_S, SEQUENCE_BITS, RANK_BITS, ORDER_WORDS, ENTRY = 2, 22, 17, 2, 3
 
 
 def orders_of(event_ts_us: I64, ranks: I64 | None) -> I64:
-    """Return the order of each event, int64[n], without a sequence number. ranks: int64[n]; None: all are 0."""
+    """Return each event's sort key within its time bucket, given optional partition `ranks`."""
     orders = event_ts_us % (1_000_000 * TICK_S) << RANK_BITS + SEQUENCE_BITS
     if ranks is None:
         return orders

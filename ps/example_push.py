@@ -82,7 +82,7 @@ def learn_checked(
 
 
 def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:
-    """Return the Kalman filter's extra state. Raises ShapeError unless every field has a gain."""
+    """Return the Kalman filter state that is kept in dense variables. Raises ShapeError if it is incomplete."""
     fields = examples.fields
     gains = dense.lend(GAINS)[1][2:]  # the first gain belongs to no field
     if gains.size != 2 * fields:

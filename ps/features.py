@@ -1,7 +1,6 @@
 """Descriptions of features that are saved with checkpoints, to detect changes to a job's features.
 
-A shard only holds rows by slot, and dense variables with named parts. These descriptions record which feature
-each slot and part was trained for, so that a changed job can be compared with its store.
+Shards know only slot numbers and named parts of dense variables. These descriptions map both to features.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ def slot_of(features: Features | None, name: str, table: str | None = None) -> t
 def fid_of(
     features: Features | None, name: str, fid: int, table: str | None = None
 ) -> tuple[int, str]:
-    """Move a fid into the named feature's slot, and return it with the table. Raises SpecError."""
+    """Rewrite a feature ID to use the named feature's slot. Return the ID and its table, or raise SpecError."""
     slot, table = slot_of(features, name, table)
     return slot << _SLOT_BITS | fid & (1 << _SLOT_BITS) - 1, table
 

@@ -44,7 +44,7 @@ class ShardHandle(Protocol):
     """
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        """Return a copy of the rows for each table's fids: uint64[n] -> float32[n, width]."""
+        """Return a copy of the rows for each table's feature IDs: uint64[n] -> float32[n, width]."""
         ...
 
     def pull_dense(self) -> dict[str, F32]:
@@ -71,7 +71,7 @@ class ShardHandle(Protocol):
         ...
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Reject future pushes to each partition from generations older than the given one."""
+        """Reject future pushes from replaced workers. `owners` maps each partition to its owner's generation."""
         ...
 
     def positions(self) -> Positions:
@@ -95,7 +95,7 @@ class AligningShard(Protocol):
     """A shard server, which aligns workers in event time."""
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        """Return the response to a worker's report, or None if there is none within wait_s (ps.alignment)."""
+        """Report a worker's progress, and return its next event-time window, or None on timeout."""
         ...
 
 

@@ -52,5 +52,4 @@ class Initializer:
 
     @property
     def code(self) -> int:
-        """The integer code of this kind in ps.kernels.initialize."""
         return _CODES[self.kind]

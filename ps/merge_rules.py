@@ -45,7 +45,7 @@ class MergeRule(ABC):
 
 @dataclass(frozen=True)
 class Overwrite(MergeRule):
-    """Replace the row with the update. Released stores record such tables as "sgd"."""
+    """A merge rule that replaces the row with the update. Checkpoints record this rule as "sgd"."""
 
     stored_as: str = "sgd"
     name = "overwrite"
@@ -56,7 +56,7 @@ class Overwrite(MergeRule):
 
 
 class AttachToEmbedding(Overwrite):
-    """Write a row only while its ID has an embedding, and remove it with the embedding.
+    """A merge rule for rows that exist only while their feature ID has an embedding.
 
     An existing row is rewritten only if its slot has a TTL, to renew that TTL.
     """
@@ -66,7 +66,7 @@ class AttachToEmbedding(Overwrite):
 
 @dataclass(frozen=True)
 class AppendLatest(MergeRule):
-    """Keep the latest entries that fit into the row. See ps.kernels.sequences for the layout."""
+    """A merge rule that keeps the most recent entries of a sequence. See ps.kernels.sequences for the layout."""
 
     name, stored_as = "append latest", LATEST
 
@@ -79,7 +79,7 @@ class AppendLatest(MergeRule):
 
 @dataclass(frozen=True)
 class KeepLatest(MergeRule):
-    """Keep the later of two rows, or the update on a tie. A row is a tick, a value and an event order."""
+    """A merge rule that keeps the row with the later event time, or the update on a tie."""
 
     name, stored_as = "keep latest", LATEST
 

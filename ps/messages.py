@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RowGradients:
-    """Summed gradients for the unique fids of one table in one batch. The arrays must not be modified.
+    """Summed gradients for the unique feature IDs of one table in one batch. Do not modify the arrays.
 
     fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
     projections: float32[n] for delay compensation (ps.delay), or None to apply the gradients unchanged.
@@ -46,7 +46,9 @@ class StateUpdate(NamedTuple):
 class Origin:
     """The version of the weights at which possibly stale gradients were computed.
 
-    versions: See Pulled. weight: The batch's fraction of a full batch, at most 1. fields: Rows per example.
+    versions: The number of pushes that each shard had applied at the time of the pull.
+    weight: The batch's size as a fraction of a full batch, at most 1.
+    fields: The number of embeddings per example.
     """
 
     versions: tuple[int, ...]
@@ -58,8 +60,10 @@ class Origin:
 class Push:
     """One batch's updates for one shard, which are applied atomically.
 
-    Every shard gets the push, even if it owns none of the fids, so that its stream positions advance.
-    spans: The batch's offsets in each partition. generation: The sender's generation as their owner.
+    Every shard gets the push, even if it owns none of the feature IDs, so that its stream offsets advance.
+
+    spans: The batch's offsets in each partition.
+    generation: The sending worker's fencing token for those partitions.
     event_ts_us: The batch's largest event time. origin: None if the gradients cannot be stale.
     ingest_us: The wall time at which the oldest example was read, if known. Staleness is measured from it.
     rows: Gradients by embedding table. state: Updates by state table.
@@ -79,7 +83,8 @@ class Push:
 class Pulled:
     """The result of a pull. The caller owns the arrays.
 
-    rows: float32[n, width] by table, in request order. versions: The pushes applied by each shard called.
+    rows: float32[n, width] by table, in request order.
+    versions: The number of pushes that each responding shard had applied.
     """
 
     rows: Mapping[str, F32]

@@ -21,10 +21,10 @@ _LAST_SECOND = (1 << 32) - 1
 
 @dataclass(slots=True)
 class Progress:
-    """A shard's epoch, generation, stream positions, partition owners, event clock and push counts.
+    """A shard's sync epoch, generation, stream offsets, partition owners, event clock and push counts.
 
-    follows: The cursor that a reader needs to apply the next block, if that is not the preceding epoch.
-    ingest_us: When the oldest example since the last seal was read. records: The sum of the positions.
+    follows: The cursor that the next block of changes builds on, if that is not the preceding sync epoch.
+    ingest_us: When the oldest example of the current sync epoch was read. records: The sum of the offsets.
     """
 
     generation: int
@@ -40,7 +40,7 @@ class Progress:
 
     @property
     def cursor(self) -> Cursor:
-        """The cursor of the last epoch that was sealed or applied."""
+        """The number and generation of the last sync epoch that the shard finished or applied."""
         return Cursor(self.epoch, self.generation)
 
     def now_s(self, event_ts_us: int) -> int:
@@ -48,7 +48,7 @@ class Progress:
         return min(max(self.event_ts_us, event_ts_us) // _MICROSECONDS, _LAST_SECOND)
 
     def is_applied(self, spans: Spans, generation: int) -> bool:
-        """Return True if a batch's spans were already applied, and False if they come next.
+        """Return True if a batch's stream offsets were already applied, and False if they come next.
 
         Raises PositionGapError in any other case, and StaleGenerationError if the sender has been replaced.
         """
@@ -68,7 +68,7 @@ class Progress:
         return not any(is_next)
 
     def _is_next(self, span: Span) -> bool:
-        """Return True if a span comes next and False if it was applied. Otherwise raise PositionGapError."""
+        """Return True if an offset range comes next, False if it was applied, or raise on a gap."""
         reached = self.positions.get(span.partition)
         if reached is None or span.begin == reached < span.end:
             return True
@@ -79,7 +79,7 @@ class Progress:
     def advance(
         self, spans: Spans, generation: int, event_ts_us: int, ingest_us: int | None
     ) -> None:
-        """Record that a batch's spans have been applied."""
+        """Advance the stream offsets and the event clock past a batch that has been applied."""
         for span in spans:
             self.owners[span.partition] = generation
             before = self.positions.get(span.partition, 0)
@@ -95,7 +95,7 @@ class Progress:
             self.owners[partition] = max(generation, self.owners.get(partition, generation))
 
     def begin_epoch(self, epoch: int | None) -> Cursor | None:
-        """Set the number of the epoch being sealed. Return the cursor it follows, or None if that is implied."""
+        """Advance the sync epoch number. Return the preceding cursor, or None if the epochs are consecutive."""
         before = self.cursor
         if epoch is not None and epoch <= before.epoch:
             raise SpecError(f"epoch {epoch} cannot be sealed after epoch {before.epoch}")
@@ -103,7 +103,7 @@ class Progress:
         return self.follows or (before if self.epoch > before.epoch + 1 else None)
 
     def follow(self, block: Block) -> None:
-        """Adopt the progress of the shard that wrote the block."""
+        """Copy the training progress that is recorded in a block of changes from the shard's leader."""
         self.generation = block.generation
         self.epoch = block.epoch
         self.follows = None

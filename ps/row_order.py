@@ -17,7 +17,7 @@ RowOrder = Literal["seen", "weight"]
 
 
 def first_rows(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I64:
-    """Return the first `count` of the row indexes `places` in the given order. Fids break ties."""
+    """Sort the row indexes `places` in the given order, and return the first `count`. Feature IDs break ties."""
     if order == "seen":
         key = -rows.last_seen_s[places].astype(np.int64)
     else:

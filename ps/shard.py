@@ -48,9 +48,9 @@ _DELAY_RATE = 1 / 64
 class Shard:
     """One shard of a model's parameters. Each push is applied atomically and exactly once.
 
-    A shard is either a writer (push, seal) or a reader (load, adopt, apply), and promote() turns a reader
-    into a writer. Its state depends only on the stream, not on sharding or restores. The exception is
-    eviction from a full table, which depends on the memory layout.
+    A shard either trains (push, seal) or replicates another shard (load, adopt, apply). promote() switches it
+    from replicating to training. Its state depends only on the stream, not on sharding or restores. The
+    exception is eviction from a full table, which depends on the memory layout.
     """
 
     def __init__(self, spec: ShardSpec, *, generation: int = 0) -> None:
@@ -65,7 +65,7 @@ class Shard:
 
     @property
     def cursor(self) -> Cursor:
-        """The cursor of the last epoch sealed or applied, initially (0, this shard's generation)."""
+        """The number and generation of the last sync epoch that the shard finished or applied."""
         return self._progress.cursor
 
     @property
@@ -92,7 +92,7 @@ class Shard:
         return dict(self._progress.positions)
 
     def owners(self) -> dict[str, int]:
-        """Return the generation of each partition's owner."""
+        """Return the generation (fencing token) of the worker that owns each stream partition."""
         return dict(self._progress.owners)
 
     def push(self, push: Push) -> PushReceipt:
@@ -130,7 +130,6 @@ class Shard:
         return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}, versions))
 
     def begin_push(self, push: Push) -> Done[PushReceipt]:
-        """Apply a push synchronously."""
         return Done(self.push(push))
 
     def close(self) -> None:
@@ -166,7 +165,7 @@ class Shard:
         return probabilities
 
     def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
-        """Return gradients with delay compensation, if other pushes were applied since their pull."""
+        """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
         if origin is None or gradients.projections is None or not self._delay(origin):
             return gradients
         return compensated(gradients, self._tables[table].pull(gradients.fids), origin.fields)
@@ -184,7 +183,7 @@ class Shard:
         return True
 
     def _advance(self, push: Push | ExamplePush, fids: int) -> None:
-        """Record an applied batch, and run an expiry scan in proportion to its number of fids."""
+        """Record an applied batch, then scan for expired rows in proportion to the batch's size."""
         self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
@@ -202,17 +201,14 @@ class Shard:
         return {name: table.count_overdue(now_s=now_s) for name, table in self._tables.items()}
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Reject future pushes to each partition from generations older than the given one.
+        """Reject future pushes from replaced workers. `owners` maps each partition to its owner's generation.
 
-        Generations never decrease. They are saved in blocks, so a successor rejects the same pushes.
+        Generations never decrease. They are replicated, so a shard's successor rejects the same pushes.
         """
         self._progress.fence(owners)
 
     def seal(self, sealed_us: int, epoch: int | None = None) -> Block:
-        """End the current epoch and return its block, which may contain no rows.
-
-        See begin_seal() for `epoch` and the errors.
-        """
+        """End the current sync epoch and return its changes as a block. See begin_seal()."""
         self.begin_seal(sealed_us, epoch)
         block = None
         while block is None:
@@ -220,7 +216,7 @@ class Shard:
         return block
 
     def begin_seal(self, sealed_us: int, epoch: int | None = None) -> None:
-        """End the current epoch. gather() then builds its block, while new pushes go to the next epoch.
+        """End the current sync epoch. Call gather() next to collect its changes while training continues.
 
         epoch: Its number, by default the next one. Numbers may be skipped, but must increase (SpecError).
         Raises SealInProgressError if the previous epoch is still being gathered.
@@ -244,9 +240,10 @@ class Shard:
         progress.follows = progress.ingest_us = None
 
     def gather(self, budget_rows: int) -> Block | None:
-        """Copy up to budget_rows rows of the epoch being sealed. Return its block when done, or else None.
+        """Copy up to budget_rows changed rows of the sync epoch that begin_seal() ended.
 
-        Raises SealInProgressError if no epoch is being sealed.
+        Returns the block of changes once it is complete, or else None. Raises SealInProgressError without
+        begin_seal().
         """
         if self._sealing is None:
             raise SealInProgressError(
@@ -263,14 +260,14 @@ class Shard:
 
     @property
     def is_sealing(self) -> bool:
-        """Whether begin_seal() has been called and gather() has not returned the block yet."""
+        """Whether a sync epoch has ended but gather() has not yet returned its block of changes."""
         return self._sealing is not None
 
     def export(self, sealed_us: int) -> Block:
-        """Return the full state as a base block with the last sealed epoch's number.
+        """Return a full snapshot of the shard, labeled with the number of the last finished sync epoch.
 
-        Call this right after seal(), because rows touched since then are included here and again in the next
-        block. Expired rows that are not yet freed are included, since a rollback in event time revives them.
+        Call this right after seal(), or newer updates appear both in the snapshot and in the next block.
+        Expired rows that are not yet freed are included, because a rollback can revive them.
         """
         return self._export(sealed_us, with_overdue=True)
 
@@ -307,9 +304,9 @@ class Shard:
             self.table(name).reserve_rows(n)
 
     def commit_memory(self, rows: Mapping[str, int]) -> None:
-        """Fault in the memory for the given number of rows per table.
+        """Allocate physical memory in advance for the given number of rows per table.
 
-        This may run while another thread loads the rows, which then need not wait for pages to be zeroed.
+        Another thread may load the rows at the same time.
         """
         for name, n in rows.items():
             self.table(name).commit_memory(n)
@@ -323,7 +320,8 @@ class Shard:
         self.table(table).load(rows, fresh=fresh)
 
     def adopt(self, head: Block) -> None:
-        """Load everything except the rows from a block, including its writer's stream positions.
+        """Finish a restore by loading a block's dense variables, admission filters, counters and stream
+        offsets.
 
         State that the block omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and
         then leaves the shard unchanged.
@@ -333,9 +331,9 @@ class Shard:
         apply_header(head, self._progress, self._tables, self._dense)
 
     def apply(self, block: Block) -> bool:
-        """Apply a block from the shard's writer. Return False if its epoch was already applied.
+        """Apply a block of changes from the shard's leader. Return False if it was already applied.
 
-        A base block initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
+        A full snapshot initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
         UnknownTableError or ShapeError, and then leaves the shard unchanged.
         """
         check_origin(self.spec, block)
@@ -358,10 +356,10 @@ class Shard:
     def promote(
         self, generation: int, *, epoch: int | None = None, follows: Cursor | None = None
     ) -> None:
-        """Make this shard a writer with a new generation.
+        """Switch this shard from replicating to training, under a new generation (fencing token).
 
-        epoch: The epoch after which numbering continues. follows: The cursor that readers need to apply its
-            first block. Both default to the shard's cursor.
+        epoch: The sync epoch after which numbering continues, by default the shard's current one.
+        follows: The cursor that the shard's first block of changes builds on, by default its current cursor.
         Raises SpecError if the generation does not increase, or if the epoch decreases.
         """
         at = self.cursor
@@ -378,12 +376,12 @@ class Shard:
         self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
 
     def mark_changed(self, fids: Mapping[str, U64], *, present: Shard | None = None) -> None:
-        """Mark the given fids (uint64[n] by table) and all non-row state as changed in this epoch.
+        """Include these feature IDs, all dense variables and the admission filters in the next block of
+        changes.
 
-        The next block then brings a reader that differs only in those fids to this shard's state, removing
-        fids that have no row here. Raises UnknownTableError.
-        present: The shard whose last block the reader applied. Only filter lines that differ from it are
-            sent.
+        Rollbacks use this. IDs without a row are sent as removals. Raises UnknownTableError.
+
+        present: The shard that replicas currently mirror. Only filter counts that differ from it are sent.
         """
         for name in fids:
             self.table(name)
@@ -408,10 +406,10 @@ class Shard:
         )
 
     def digest(self) -> str:
-        """Return a hash of the parameters, filters, positions and clock, independent of memory layout.
+        """Return a hash of the parameters, admission filters, stream offsets and event clock.
 
-        Shards with equal digests hold identical rows and, eviction aside, train identically. Expired rows are
-        excluded, whether or not they have been freed.
+        The hash ignores memory layout and expired rows. Shards with equal hashes train identically, except
+        for eviction.
         """
         whole = self._export(sealed_us=0, with_overdue=False)
         return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))

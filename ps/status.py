@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 class ShardStatus:
     """The status of one shard. The last two fields are set only on shard 0, which aligns the workers.
 
-    standby_epoch: The epoch of the shard's standby, or None if it has none.
+    standby_epoch: The sync epoch of the shard's standby, or None if it has none.
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
-    batches_behind: Batches under this leader that got no statistics or histories because their worker lagged.
+    batches_behind: The number of batches trained without statistics or histories because their worker lagged.
     """
 
     shard: int
@@ -41,7 +41,7 @@ class ReplicaStatus:
     """The status of one serving replica.
 
     staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
-    age_s: The time since the oldest served shard version was sealed. It grows while no updates arrive.
+    age_s: The age of the oldest shard version that is being served. It grows while no updates arrive.
     newest_event_ts_us: The newest event time trained on. Like age_s, it is None until the replica is ready.
     """
 
@@ -94,10 +94,11 @@ class TableStatus:
 
 @dataclass(frozen=True, slots=True)
 class InspectedRow:
-    """One feature ID's row in one table. If it is absent, `weights` holds the values that a pull returns.
+    """One feature ID's row in one table. If the row is absent, `weights` holds the values that a pull
+    returns.
 
-    occurrences: The admission filter's recent count, if the slot counts. name: The original string, if kept.
-    counted: A description of the ID's statistics, if it has any.
+    occurrences: The ID's recent count in the admission filter, or None if its slot is not counted.
+    name: The original string, if it is stored. counted: A description of the ID's statistics, if it has any.
     """
 
     table: str

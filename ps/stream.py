@@ -23,7 +23,9 @@ class Span:
 
     def __post_init__(self) -> None:
         if not 0 <= self.begin <= self.end:
-            raise ValueError(f"a span needs 0 <= begin <= end, not [{self.begin}, {self.end})")
+            raise ValueError(
+                f"the offset range [{self.begin}, {self.end}) is invalid; it needs 0 <= begin <= end"
+            )
 
 
 # A partition identified by its content has a fingerprint after its name. A part of a sorted file also has a
@@ -41,15 +43,14 @@ def title_of(partition: str) -> str:
 
 
 def staged_name(stage: Stage, until_us: int, partition: str) -> str:
-    """Return a partition's name within a stage. until_us is the event time at which history ends.
-
-    The name includes that boundary, so that saved positions record which boundary was used.
+    """Prefix a partition's name with its stage ("history" or "live") and the event time at which history
+    ends.
     """
     return f"{stage}@{until_us}/{partition}"
 
 
 def stage_of(partition: str) -> tuple[Stage, int, str] | None:
-    """Parse the result of staged_name(). Return None if the name has no stage."""
+    """Split a partition name into its stage, the end time of history and its plain name, or return None."""
     found = _STAGED.match(partition)
     return (
         None
@@ -59,10 +60,7 @@ def stage_of(partition: str) -> tuple[Stage, int, str] | None:
 
 
 def stage_at(positions: Mapping[str, int]) -> Stage | None:
-    """Return the stage that these positions have reached, or None without stages or positions.
-
-    The live stage starts only after all of the history has been trained on.
-    """
+    """Return whether these stream offsets are in the "history" or the "live" stage, or None if in neither."""
     if _STAGED.match(next(iter(positions), "")) is None:
         return None
     return "live" if any(name.startswith("live@") for name in positions) else "history"

@@ -31,10 +31,10 @@ class ShardWeights:
 
 
 class _Rows:
-    """One table's rows from all shards, indexed by fid."""
+    """One table's rows from all shards, indexed by feature ID."""
 
     def __init__(self, missing: Table, parts: Sequence[tuple[U64, F32]]) -> None:
-        """Index the rows. `missing` is an empty table that supplies the values of unknown fids."""
+        """Index the rows. `missing` is an empty table that supplies the values of unknown feature IDs."""
         fids = np.concatenate([fids for fids, _ in parts])
         self._missing = missing
         self._order: I64 = np.argsort(fids)
@@ -51,10 +51,10 @@ class _Rows:
 
 
 class FrozenWeights:
-    """A read-only copy of a whole model's weights that supports pulls as the shards did when it was taken."""
+    """A read-only snapshot of a whole model's weights, with the same pull interface as the shards."""
 
     def __init__(self, shards: Sequence[ShardWeights], empty: Mapping[str, Table]) -> None:
-        """Combine the shards' copies. `empty` is the result of empty_tables()."""
+        """Combine the shards' weights. `empty` comes from empty_tables() and supplies values for unknown IDs."""
         self._tables = {
             name: _Rows(table, [shard.tables[name] for shard in shards])
             for name, table in empty.items()
@@ -64,7 +64,7 @@ class FrozenWeights:
         )
 
     def pull(self, fids: Mapping[str, U64]) -> Pulled:
-        """Return all dense variables, and a copy of the rows for each table's fids."""
+        """Return all dense variables, and a copy of the rows for each table's feature IDs."""
         rows = {name: self._tables[name].pull(wanted) for name, wanted in fids.items()}
         return Pulled(rows, self._dense)
 

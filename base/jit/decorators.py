@@ -132,7 +132,7 @@ def _cache_in_temporary_folder() -> bool:
 
 
 def _own_temporary_folder() -> Path:
-    """Return this user's fixed cache directory, or a new one if others could plant code in it."""
+    """Return this user's cache directory in the temp folder, or a new one if other users can write to it."""
     folder = Path(tempfile.gettempdir()) / f"trilith-kernels-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
@@ -199,7 +199,7 @@ class _FolderFirst:
             dispatcher._cache = self  # noqa: SLF001
 
     def _offer_to(self, folder: WritableKernelFolder, cache_file: Any) -> None:
-        """Copy code to `folder` as it enters or leaves the cache, since numba cannot export loaded code."""
+        """Copy each compiled kernel to `folder` whenever numba loads it from its cache or saves it there."""
         load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
 
         def offered(key: Any, parts: Any) -> Any:
@@ -243,10 +243,10 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
 
 
 def called_with(**arrays: str) -> Callable[[_Fn], _Fn]:
-    """Declare one way in which a kernel is called, for compiling ahead of time. Put it above `@kernel`.
+    """Declare a kernel's array types for ahead-of-time compilation. Put this decorator above `@kernel`.
 
-    Each argument lists parameter names: `matrices` have two dimensions, `cubes` have three, and `read_only`
-    arrays are views of Arrow buffers or bytes. Other arrays are flat and writable, as in an undeclared kernel.
+    Each keyword lists parameter names: `matrices` are 2-D, `cubes` are 3-D, and `read_only` arrays are not
+    writable. All other arrays are 1-D and writable. Repeat the decorator for each signature.
     """
 
     def declare(dispatcher: _Fn) -> _Fn:

@@ -47,7 +47,7 @@ class KernelFolder:
         self._has_reported = False
 
     def read(self, kernel: str, types: str) -> bytes | None:
-        """Return a kernel's code for these argument types. If it is unusable, call missed() and return None."""
+        """Return a kernel's compiled code for these argument types, or None if it is missing or corrupt."""
         file = self._file(kernel, types)
         try:
             data = file.read_bytes()
@@ -75,7 +75,7 @@ class KernelFolder:
             )
 
     def _file(self, kernel: str, types: str) -> Path:
-        """Return a kernel's path. Names differ by version, in case one folder is copied over another."""
+        """Return a kernel's file path, which includes a hash of the library versions and target CPU."""
         key = _digest(json.dumps([self._contents, types], sort_keys=True).encode())
         return self.path / f"{kernel}-{key.hex()}{_SUFFIX}"
 
@@ -115,7 +115,7 @@ class WritableKernelFolder(KernelFolder):
             self._offered[kernel, types] = code
 
     def save(self) -> None:
-        """Write the newly compiled kernels. Raises KernelFolderError, also if numba did not export one."""
+        """Write the newly compiled kernels to the folder. Raises KernelFolderError on failure."""
         if lost := self._missed - self._offered.keys():
             raise KernelFolderError(
                 f"numba {_made_with()['numba']} did not export kernel {min(lost)[0]} for "
@@ -143,17 +143,19 @@ def open_folder(path: Path) -> KernelFolder:
         theirs = dict(contents["made_with"])
         target = Target(contents["target"]["cpu"], tuple(map(str, contents["target"]["needs"])))
     except OSError as error:
-        raise KernelFolderError(f"its {_CONTENTS} cannot be read ({error.strerror})") from error
+        raise KernelFolderError(
+            f"the kernel folder's {_CONTENTS} cannot be read ({error.strerror})"
+        ) from error
     except (ValueError, KeyError, TypeError) as error:
-        raise KernelFolderError(f"its {_CONTENTS} is corrupt") from error
+        raise KernelFolderError(f"the kernel folder's {_CONTENTS} is corrupt") from error
     for name, ours in _made_with().items():
         if theirs.get(name) != ours:
             raise KernelFolderError(
-                f"it was built with {name} {theirs.get(name)}, but this process has {ours}"
+                f"the kernel folder was built with {name} {theirs.get(name)}, but this process has {ours}"
             )
     if lacking := target.lacking():
         raise KernelFolderError(
-            f"it was built for {target.cpu}, but this CPU lacks {', '.join(lacking)}"
+            f"the kernel folder was built for {target.cpu}, but this CPU lacks {', '.join(lacking)}"
         )
     return KernelFolder(path, target)
 
@@ -195,7 +197,7 @@ def folder_in_use() -> KernelFolder | None:
 
 @cache
 def _made_with() -> dict[str, str]:
-    """Return everything except the CPU that compiled code depends on."""
+    """Return the platform, library versions and source hash that compiled kernels depend on."""
     from importlib.metadata import version
 
     sources = [

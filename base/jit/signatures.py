@@ -1,4 +1,4 @@
-"""All kernels, and the types of the arguments that they are called with."""
+"""List all numba kernels and their argument types, for ahead-of-time compilation."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _typeof: Any = numba.typeof  # numba does not annotate it
 
 
 def all_kernels() -> dict[str, Any]:
-    """numba's dispatchers, by name: ps.kernels.pull.pull."""
+    """Import all kernels, and return their numba dispatchers by name, such as ps.kernels.pull.pull."""
     for file in PACKAGE_ROOT.glob("*/kernels/[!_]*.py"):
         import_module(f"trilith.{file.parents[1].name}.kernels.{file.stem}")
     return dict(sorted(KERNELS.items()))
 
 
 def signatures_of(name: str) -> list[tuple[Any, ...]]:
-    """numba's types of the arguments, for each way in which one of all_kernels() is called."""
+    """Return the numba argument types of each declared signature of the named kernel."""
     fn = KERNELS[name].py_func
     hints = get_type_hints(fn, localns=vars(arrays))
     return [
@@ -35,7 +35,7 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
 
 
 def _synthetic(name: str, hint: Any, call: dict[str, str]) -> object:
-    """A value for a parameter."""
+    """Build a dummy value from a parameter's type hint, so that numba can infer the parameter's type."""
     if hint == arrays.Int:
         return 0
     if not get_args(hint):

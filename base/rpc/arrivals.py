@@ -1,8 +1,7 @@
 """Assign a thread to a gRPC call only after its request has fully arrived (see base.rpc.grpc_private).
 
-This is suspended while many calls are queued. Threads that wait for requests then leave the GIL to gRPC's
-accepting thread. Otherwise it would accept calls too late to respond in time, and the backlog would be
-hidden.
+While many calls are queued, each call gets a thread first, as in plain gRPC. A thread that waits for its
+request releases the GIL, which lets gRPC's accepting thread keep up with new calls.
 """
 
 from __future__ import annotations
@@ -48,14 +47,14 @@ REJECTION: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handle
 
 
 def rejection_aside() -> grpc.RpcMethodHandler[Any, Any]:
-    """Return a rejecting handler for servers without Arrivals. It has its own thread to skip the queue."""
+    """Return a handler that rejects calls under overload. It runs in its own thread to bypass the queue."""
     reject: Any = partial(_reject)
     reject.experimental_thread_pool = ThreadPoolExecutor(1, "refusals")
     return grpc.stream_unary_rpc_method_handler(reject)
 
 
 class Arrived(NamedTuple):
-    """A received request. `body` is None if it is missing, or exceeds the memory budget (not has_room)."""
+    """A received gRPC request. `body` is None if the request is missing or exceeds the memory budget."""
 
     body: bytes | None
     has_room: bool
@@ -90,7 +89,7 @@ class Arrivals:
         self._was_late = False
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall | None:
-        """Schedule a call, after its request arrives if the handler wants that. Return None if rejected."""
+        """Schedule a gRPC call, or reject it and return None if the server is overloaded."""
         call = NewCall(fn, args)
         method = getattr(call.behavior, REQUEST_FIRST, None)
         if call.behavior is REJECTION.stream_unary or self._is_too_late(method, call):
@@ -135,7 +134,7 @@ class Arrivals:
         return now_s < self._queue_until_s
 
     def were_late(self) -> bool:
-        """Return whether any call was accepted too late for a response since the previous check."""
+        """Return whether any call has arrived too late to meet its deadline since the previous check."""
         was_late, self._was_late = self._was_late, False
         return was_late
 
@@ -151,7 +150,7 @@ class Arrivals:
                 self._rejected(method, grpc.StatusCode.CANCELLED)
 
     def admit(self, body: bytes | None, *, was_slow: bool = False) -> Arrived:
-        """Reserve memory for a request. `was_slow` means that gRPC's call limit no longer counts it."""
+        """Reserve memory for a request body. If `was_slow` is set, also reject it while the queue is long."""
         size = len(body or b"")
         if was_slow and self._threads.waiting > _MOST_WAITING:
             return Arrived(None, has_room=False)

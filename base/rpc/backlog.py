@@ -56,8 +56,7 @@ class Backlog:
     def responded(self) -> None:
         """Record a completed response. Do not call this for a call that its client abandoned.
 
-        A response after an empty queue counts as taking no time. Otherwise a server that once seemed slow
-        would reject every queued call and never correct its estimate.
+        If the queue was empty, the response counts as taking no time, so that a high estimate decays.
         """
         now_s = self._clock.monotonic_s()
         with self._lock:

@@ -29,7 +29,7 @@ class BriefCalls:
     def __init__(
         self, threads: CallThreads, clock: Clock, never_waits: Callable[[str], bool]
     ) -> None:
-        """Create the dispatcher. never_waits(method) returns whether that handler currently does no I/O."""
+        """Create the dispatcher. `never_waits(method)` returns whether that method can run without blocking."""
         self._threads = threads
         self._clock = clock
         self._never_waits = never_waits
@@ -51,7 +51,7 @@ class BriefCalls:
         self._threads.begin(job)
 
     def respond_one(self) -> None:
-        """Run the oldest queued call, or hand the queue to the worker threads if they are already active."""
+        """Run the oldest queued call in this thread, or pass all queued calls to the worker threads."""
         if self._brief_in_a_row < PROVEN or not self._threads.are_idle:
             self._hand_over()
             return
@@ -64,7 +64,7 @@ class BriefCalls:
             self._threads.begin(self._waiting.popleft())
 
     def _timed(self, work: Callable[[], Any]) -> None:
-        """Run and time a call. A lost update between threads only sends one more call to a worker."""
+        """Run a call, and update the count of consecutive calls that finished within BRIEF_S."""
         began_s = self._clock.monotonic_s()
         work()
         is_brief = self._clock.monotonic_s() - began_s < BRIEF_S

@@ -1,7 +1,8 @@
-"""The thread pool of a gRPC server: a few threads for active calls, and more for calls awaiting clients.
+"""The thread pool of a gRPC server, which limits the number of calls that run at once.
 
 Python threads that compete for the GIL slow each other: 64 clients got 25 % less throughput from 64 threads
-than from 4. The most recently used thread is reused first. A detached call does not count toward the limit.
+than from 4. The most recently used thread is reused first. A call that waits for a slow client is "detached",
+which means that it no longer counts toward the limit.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ def aside(handler: _Handler) -> _Handler:
 
 
 class ScheduledCall:
-    """A scheduled call, which also serves as the future by which gRPC tracks it.
+    """A gRPC call in the thread pool. It also serves as the call's future.
 
-    is_counted: Whether gRPC's call limit still counts it. is_busy: Whether it occupies an active thread.
+    is_counted: Whether the call counts toward gRPC's limit on concurrent calls.
+    is_busy: Whether the call occupies an active thread.
     """
 
     __slots__ = ("_lock", "_when_done", "is_busy", "is_counted", "work")
@@ -49,7 +51,7 @@ class ScheduledCall:
         self._when_done: Callable[[ScheduledCall], object] | None = None
 
     def add_done_callback(self, when_done: Callable[[ScheduledCall], object]) -> None:
-        """Set the single completion callback. A real Future would add 10 % to a small call."""
+        """Set the callback that runs when the call completes. Only one callback is supported."""
         with self._lock:
             if self.is_counted:
                 self._when_done = when_done
@@ -89,9 +91,10 @@ class CallThreads:
     """
 
     def __init__(self, threads: int, most: int, name: str) -> None:
-        """Run `threads` active calls at once, on at most `most` threads in total.
+        """Create a pool that runs `threads` active calls at once, on at most `most` threads in total.
 
-        Each detached call allows one more active call, so that many stalled clients are detected quickly.
+        Each call that waits for a slow client raises the limit by one, so that stalled clients are detected
+        quickly.
         """
         self._threads = threads
         self._most = most
@@ -137,7 +140,7 @@ class CallThreads:
         return job
 
     def detach(self, job: ScheduledCall) -> None:
-        """Stop counting a call that awaits its client. Idempotent, and valid before the call has a thread."""
+        """Exclude a call, such as one that waits for a slow client, from the concurrency limits."""
         with self._lock:
             if not job.is_counted:
                 return

@@ -53,8 +53,8 @@ def make_shared(now_us: int) -> Tls:
 def to_own_server(tls: Tls | None) -> Tls | None:
     """Return the client TLS settings with which a job's processes call the job's own server.
 
-    They pin the server's certificate at any address, and present it if the server requires a client
-    certificate. Returns None for an unencrypted server. Raises SpecError for an unusable file.
+    The client trusts only the server's certificate, and presents that same certificate for mutual TLS.
+    Returns None for an unencrypted server. Raises SpecError for an unusable file.
     """
     if tls is None or tls.cert is None:
         return None

@@ -73,7 +73,7 @@ class NewCall:
 
     @property
     def place(self) -> object:
-        """An object that occupies one of the connection's stream slots for as long as it is referenced."""
+        """gRPC's internal call object. Holding a reference to it keeps one HTTP/2 stream slot in use."""
         return self._event.call
 
     def cancel(self) -> None:
@@ -238,7 +238,7 @@ class _Trial:
         self._threads.begin(self._arrived.pop())
 
     def submit(self, run: Callable[..., Any], /, *args: Any) -> object:
-        """Schedule a call in the same way as Arrivals."""
+        """Schedule a test call to run once its request has arrived, as a real server does."""
         job = self._threads.new_job()
 
         def arrived(body: bytes, *, is_cancelled: bool) -> None:
@@ -270,4 +270,6 @@ class _Trial:
                 is_responded = future.code() is grpc.StatusCode.OK
                 end = future.code(), future.result() if is_responded else future.details().encode()
                 if end != _ENDS[method]:
-                    raise ValueError(f"{method} ended with {end}")
+                    raise ValueError(
+                        f"the gRPC self-test call {method} returned the unexpected result {end}"
+                    )

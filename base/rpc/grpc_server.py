@@ -88,9 +88,9 @@ class GrpcServer:
         rejected: Rejected | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
-        """Create a server for the fully qualified `service`, whose servicer `register` adds.
+        """Create a gRPC server for the fully qualified `service`. Raises SpecError for bad token files.
 
-        See Intake for `rejected` and `never_waits`. Raises SpecError for unusable token files.
+        register: Adds the servicer to the server. See Intake for `rejected` and `never_waits`.
         """
         self._settings = settings
         clock = SystemClock()
@@ -190,7 +190,7 @@ class GrpcServer:
         return not self._server.wait_for_termination(timeout_s)
 
     def _look_after(self) -> None:
-        """Periodically keep calls that await slow clients from blocking other calls."""
+        """Check periodically for stalled clients, so that their calls do not block other calls."""
         while not self._stopping.is_set():
             self._threads.pressed.wait(_POLL_S)
             if not self._stopping.wait(MOMENT_S):

@@ -26,7 +26,7 @@ _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class _Watch:
-    """One client's Watch stream. Sends are serialized, and none follow end()."""
+    """One client's stream of health status updates. Updates are sent one at a time until end() is called."""
 
     def __init__(self, service: str, send: Send) -> None:
         self.service = service
@@ -107,7 +107,7 @@ class Health(health_pb2_grpc.HealthServicer):
             watch.tell(self._status_of)
 
     def end(self) -> None:
-        """Report NOT_SERVING for good, and close all watches so that they do not delay shutdown."""
+        """Report NOT_SERVING permanently, and close all Watch streams so that they do not delay shutdown."""
         with self._changing:
             self._has_ended = True
             self._is_serving = False

@@ -99,8 +99,11 @@ class HttpCall(Protocol):
 class Endpoint:
     """One HTTP route and its handler.
 
-    path: May end in /{name}. method: The name in gRPC and metrics. query: A description of each parameter.
-    work: Runs in a thread, and returns a `response` or raises HttpError. request: The body's type, if any.
+    path: The URL path, which may end in /{name}.
+    method: The endpoint's name in gRPC and in metrics.
+    work: The handler. It runs in a thread, and returns a `response` object or raises HttpError.
+    request: The type of the request body, if any.
+    query: A description of each query parameter.
     """
 
     verb: str
@@ -115,9 +118,10 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class HttpService:
-    """A group of endpoints that share tokens and limits (see GrpcSettings).
+    """A group of HTTP endpoints that share tokens and limits (see GrpcSettings).
 
-    close: Called once no request is in flight. idle_s: The idle timeout. A server uses its first service's.
+    close: Called at shutdown, once no request is in flight.
+    idle_s: The timeout for idle connections. A server with several services uses the value of the first.
     """
 
     name: str

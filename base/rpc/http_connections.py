@@ -1,6 +1,6 @@
 """Accept HTTP connections, limit their number, and time out slow or idle clients.
 
-aiohttp handles the protocol, but it has neither limit and cannot reload its certificate.
+aiohttp handles the protocol, but it lacks these limits and cannot reload its TLS certificate.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class _State(Enum):
 
 
 class Connection(asyncio.Protocol):
-    """A wrapper around a socket's protocol that tracks the request state. It is aborted at `due_s`."""
+    """An HTTP connection that tracks the state of its request, and is aborted at the deadline `due_s`."""
 
     def __init__(
         self, owner: HttpConnections, sock: socket.socket, inner: asyncio.Protocol

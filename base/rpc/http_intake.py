@@ -204,7 +204,7 @@ class HttpIntake:
             pass
 
     def _work_once(self) -> bool:
-        """Handle one request, or return False on shutdown. Returning frees the body before the next wait."""
+        """Handle one queued request. Return False if the server is shutting down."""
         due = self._queue.get()
         if due is None:
             return False

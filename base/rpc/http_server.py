@@ -208,7 +208,7 @@ class HttpServer:
         return Status("ready")
 
     def _route(self, path: str) -> tuple[Endpoint, HttpIntake, dict[str, str]]:
-        """Return a path's endpoint and intake, and its trailing path parameter, if any."""
+        """Return the endpoint for a URL path, its admission controller and its path parameters."""
         before, _, last = path.rpartition("/")
         if (found := self._routes.get(f"{before}/")) is not None:
             return *found, {found[0].path.partition("{")[2].removesuffix("}"): last}

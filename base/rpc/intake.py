@@ -230,7 +230,7 @@ class Intake(grpc.ServerInterceptor):
     def _respond_in_turn(
         self, method: str, handler: Any, request: Arrived, context: grpc.ServicerContext
     ) -> Any:
-        """Wait for a permit, then run the handler and return its response."""
+        """Wait until the concurrency limit allows the call, then run the handler and return its response."""
         self._backlog.requested(context.time_remaining())
         if not request.has_room:  # 3
             self._reject_for_now(
@@ -306,7 +306,7 @@ class Intake(grpc.ServerInterceptor):
 
 
 class _UndecodableLog:
-    """A rate-limited log of undecodable requests. Each message counts those since the previous message."""
+    """A rate-limited log of requests that could not be decoded."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

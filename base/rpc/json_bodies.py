@@ -152,5 +152,8 @@ def _member(value: Any, field: inspect.Field) -> Any:
     if field.name.endswith("_us") and abs(value) < 1 << 63:
         return round(value)  # time.time() * 1e6 has a fraction
     if abs(value) >= _EXACT:
-        raise ValueError(f"`{field.name}` is {value}, which has lost digits; send it as a string")
+        raise ValueError(
+            f"the number {value} in field `{field.name}` is too large to be exact and has lost digits; "
+            "send it as a string"
+        )
     return value

@@ -28,7 +28,7 @@ class PortUnavailableError(PsError):
 
 
 def take_over(host: str, port: int) -> None:
-    """Free an address that is in the starting state. Every server calls this just before it binds."""
+    """Stop the temporary startup server on this address, if any, so that the real server can bind it."""
     if stop := STARTING.pop((host, port), None):
         stop()
 

@@ -32,7 +32,7 @@ def retry_hint(after_s: float) -> tuple[tuple[str, str], ...]:
 
 
 def shortened(message: str) -> str:
-    """Truncate a message to fit a gRPC header, in which each byte outside printable ASCII takes three."""
+    """Truncate an error message so that it fits into a gRPC header after percent-encoding."""
     if len(message) <= _LONGEST_MESSAGE and _is_plain_text(message):
         return message
     size = 0

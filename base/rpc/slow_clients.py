@@ -49,7 +49,7 @@ class UnfinishedCalls:
             return self._began.pop(call, None) is not None
 
     def look(self) -> None:
-        """Detach slow calls, and cancel those that have timed out."""
+        """Exclude calls with slow requests from the concurrency limits, and cancel those that have timed out."""
         now_s = self._clock.monotonic_s()
         slow: list[ScheduledCall] = []
         overdue: list[CancelableCall] = []

@@ -1,12 +1,12 @@
-"""Shed load cheaply in gRPC's core, by limiting streams and batching network reads.
+"""Shed load cheaply in gRPC's C core, by limiting HTTP/2 streams and batching network reads.
 
-The core rejects a stream if its connection has more than grpc.max_concurrent_streams unreleased calls, at a
-fifth of the cost of any other rejection. That limit is fixed, and clients that know it delay calls until they
-are late. So rejected calls are retained for a while, which lowers the limit without telling the client.
+The core rejects a new stream if its connection already has grpc.max_concurrent_streams unreleased calls. This
+costs a fifth as much as any other rejection. The setting is fixed, so the server lowers the effective limit
+by keeping references to rejected calls for a while. Clients cannot see this, and so do not delay their calls.
 
 A network thread that wakes up normally preempts the running thread, which gives the lowest latency. Under
-overload, the input is rejected anyway and each preemption costs as much as the read. Linux's SCHED_BATCH
-policy avoids it, and gives 8 % more responses per CPU second at a fourfold overload.
+overload, each preemption costs as much as the read. Linux's SCHED_BATCH policy avoids preemption, and gives 8
+% more responses per CPU second at a fourfold overload.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class StreamLimits:
 
     @property
     def may_narrow(self) -> bool:
-        """Whether there is capacity to retain another rejected call with narrow()."""
+        """Whether narrow() may keep another rejected call to lower a connection's stream limit."""
         return self._left > 0
 
     @property
@@ -81,7 +81,7 @@ class StreamLimits:
                     self._left += 1
 
     def look(self) -> None:
-        """Release the retained calls of inactive connections, to free capacity for the others."""
+        """Restore the stream limits of inactive connections by releasing the rejected calls kept for them."""
         gone_s = self._clock.monotonic_s() - GONE_S
         with self._lock:
             for peer in [peer for peer, heard_s in self._heard_s.items() if heard_s < gone_s]:
@@ -89,10 +89,10 @@ class StreamLimits:
                 self._left += len(self._kept.pop(peer))
 
     def widen(self) -> None:
-        """Raise each connection's stream limit by one step, because the queue is empty.
+        """Raise each connection's stream limit by one step. Call this when the queue is empty.
 
-        The queue also looks empty if calls arrive faster than gRPC accepts them. Lifting the limits all at
-        once would then admit an invisible backlog of calls that are all late.
+        Limits rise gradually, because the queue also looks empty if calls arrive faster than gRPC accepts
+        them.
         """
         if not self._kept:
             return
@@ -105,7 +105,7 @@ class StreamLimits:
 
 
 class NetworkThreads:
-    """A switch for the scheduling policy of gRPC's network threads. Not thread-safe."""
+    """A controller that sets the Linux scheduling policy of gRPC's network threads. Not thread-safe."""
 
     def __init__(self) -> None:
         self._batched: set[int] = set()

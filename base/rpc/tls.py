@@ -59,7 +59,7 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
         return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
 
     def read_again() -> Any:
-        """Reload changed files for a new connection. On None or an error, gRPC keeps the old ones."""
+        """Return the reloaded certificate if its files have changed, or None to keep the current one."""
         with reading:
             return read() if files.have_changed() else None
 

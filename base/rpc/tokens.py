@@ -59,7 +59,7 @@ class TokenRejection:
 
 @dataclass(slots=True)
 class _Pace:
-    """A token's rate limit. due_s is when its calls so far would have ended if evenly spaced."""
+    """The state of a token's rate limiter. `due_s` is the time at which its allowance is fully replenished."""
 
     calls_per_s: float | None
     due_s: float = 0.0

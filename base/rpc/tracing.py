@@ -61,7 +61,7 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
         from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
     except ImportError as error:
         raise SpecError(
-            "tracing needs OpenTelemetry; install it with: pip install 'trilith[tracing]'"
+            "tracing needs OpenTelemetry; install Trilith with the 'tracing' extra"
         ) from error
     with _starting:
         if provider() is not None:
@@ -98,7 +98,7 @@ def server_tracing() -> list[grpc.ServerInterceptor]:
 
 
 class _Details(NamedTuple):
-    """See grpc.ClientCallDetails."""
+    """The details of an outgoing gRPC call, with the fields of grpc.ClientCallDetails."""
 
     method: str
     timeout: float | None

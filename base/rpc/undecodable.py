@@ -95,7 +95,7 @@ class _Walk:
         else:
             raise _BrokenError(f"invalid wire type {wire}")
         if size > end - at:
-            raise _BrokenError(f"declares {size} bytes, but only {end - at} are left")
+            raise _BrokenError(f"the field declares {size} bytes, but only {end - at} are left")
         if wire == _LENGTH and field is not None:
             self._content(at, at + size, field)
         return at + size
@@ -115,7 +115,7 @@ class _Walk:
             if (end - at) % _WIDTHS[field.type]:
                 raise _BrokenError(f"{end - at} bytes are not a multiple of the element size")
         elif _NO_VARINTS.search(self._data, at, end):
-            raise _BrokenError("contains an unterminated varint")
+            raise _BrokenError("the field contains an unterminated varint")
 
     def _varint(self, at: int, end: int) -> tuple[int, int]:
         value = 0

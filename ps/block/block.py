@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Cursor(NamedTuple):
-    """A reader's position in one shard's sequence of blocks.
+    """A position in one shard's sequence of updates, given by a sync epoch and a leader generation.
 
     A shard's epochs only increase. The generation distinguishes two attempts at the same epoch.
     """
@@ -24,11 +24,11 @@ class Cursor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableDelta:
-    """The full rows of one table that changed in an epoch, and the fids that were removed.
+    """The rows of one table that changed in a sync epoch, and the feature IDs that were removed.
 
     fids: uint64[n]. last_seen_s: uint32[n] event times. weights: float32[n, width].
     state: float32[n, state_width]. removed: uint64[m].
-    Apply `removed` first, because a fid that was removed and readmitted within the epoch is in both.
+    Apply `removed` first, because an ID that was removed and readmitted within the epoch is in both.
     """
 
     fids: U64
@@ -48,10 +48,10 @@ class DenseDelta:
 
 @dataclass(frozen=True, slots=True)
 class FilterDelta:
-    """The lines of a table's admission filter that changed in an epoch (ps.kernels.sketch).
+    """The changes to a table's admission filter in one sync epoch, as cache lines of its count sketch.
 
-    wide, total_lines: The filter's configuration. period to now_s: The filter's clock.
-    lines: uint32[n], ascending. cells: uint8[n, 64]. A base block holds every line that has not expired.
+    wide, total_lines: The filter's configuration. period, keys, period_start_s, now_s: The filter's clock.
+    lines: uint32[n], ascending. cells: uint8[n, 64]. A full snapshot holds every line that has not expired.
     """
 
     wide: bool
@@ -76,11 +76,11 @@ class TableCounter:
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """The changes of one shard in one sealed epoch or, if `base` is set, its full state at that epoch.
+    """The changes to one shard in one sync epoch or, if `base` is set, a full snapshot of the shard.
 
     after: The cursor that the block applies to. None means the previous epoch of the same generation. It is
         set after a promotion, restore or rollback, and when several epochs are merged into one block.
-    event_ts_us: The shard's event clock. sealed_us: The wall time of sealing.
+    event_ts_us: The shard's event clock. sealed_us: The wall time at which the epoch ended.
     ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
     positions, owners: Each partition's first unapplied offset, and the generation of its last worker.
     filters: The admission filter changes of the tables that count occurrences.
@@ -106,10 +106,10 @@ class Block:
 
     @property
     def cursor(self) -> Cursor:
-        """The cursor of a reader that has applied this block."""
+        """The sync epoch and generation that a reader reaches by applying this block."""
         return Cursor(self.epoch, self.generation)
 
     @property
     def follows(self) -> Cursor:
-        """The cursor that a reader must have to apply this block, unless it is a base block."""
+        """The sync epoch and generation that a reader must be at to apply this incremental block."""
         return self.after or Cursor(self.epoch - 1, self.generation)

@@ -195,7 +195,7 @@ def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
     body_at = _padded(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if len(view) != expected:
-        raise CorruptBlockError(f"block has {len(view)} bytes, but its prelude declares {expected}")
+        raise CorruptBlockError(f"block has {len(view)} bytes, but its header declares {expected}")
     content = view[:-_CHECKSUM_BYTES]
     found, said = xxhash.xxh3_128_digest(content), bytes(view[-_CHECKSUM_BYTES:])
     if found != said:
@@ -209,7 +209,7 @@ def _unpacked(header: memoryview) -> list[object]:
     try:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise _MalformedError(f"not msgpack ({error})") from error
+        raise _MalformedError(f"the header is not msgpack ({error})") from error
     return _list(fields, "header", length=17)
 
 
@@ -337,7 +337,7 @@ def _size(found: object, what: str, most: int = _MAX_ROWS) -> int:
 
 
 def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
-    """Return a delta's row count, width, state width and number of removed fids."""
+    """Return a delta's row count, width, state width and number of removed feature IDs."""
     rows = delta.fids.shape[0] if delta.fids.ndim == 1 else -1
     shapes = (delta.last_seen_s.shape, delta.weights.shape[:1], delta.state.shape[:1])
     ranks = (delta.weights.ndim, delta.state.ndim, delta.removed.ndim)
@@ -362,12 +362,13 @@ def _filter_lines(name: str, change: FilterDelta) -> int:
 
 def _little(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
     if array.dtype != dtype:
-        raise ShapeError(f"this array of a block must be {dtype.name}, not {array.dtype.name}")
+        raise ShapeError(
+            f"cannot serialize a block: an array must be {dtype.name}, not {array.dtype.name}"
+        )
     return np.ascontiguousarray(array, dtype=dtype)
 
 
 def _raw(array: npt.NDArray[Any]) -> memoryview:
-    """Return a view of the array's bytes."""
     return array.reshape(-1).view(_BYTE).data
 
 

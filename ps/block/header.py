@@ -68,10 +68,10 @@ def check_origin(spec: ShardSpec, block: Block) -> None:
 
 
 def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
-    """Return True if a reader should apply the block, and False if it already has that epoch.
+    """Return True if a block of changes comes next for this shard, and False if it was already applied.
 
-    Raises ForeignBlockError or BlockGapError if the block does not follow the reader's cursor, and SpecError
-    if it is a base block and the reader has rows.
+    Raises ForeignBlockError or BlockGapError if the block is out of sequence, and SpecError if it is a full
+    snapshot and the shard already has rows.
     """
     if block.generation < progress.generation:
         raise ForeignBlockError(
@@ -120,13 +120,13 @@ def header_of(block: Block) -> Block:
 
 
 def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
-    """Merge a block's header onto `before`, which is a base or the headers merged so far.
+    """Merge the header of a block of changes into the accumulated header `before`, and return the result.
 
-    The later block supplies positions, owners, clocks, counters, and its dense variables and filter lines.
-    ingest_us is the oldest of the blocks. Folding onto a base gives a base, without expired filter lines. For
-    the first block, `before` is None, and the block must follow `at` if that is given.
+    The block's offsets, owners, clocks, counters, dense variables and filter counts override the earlier
+    ones. ingest_us is the oldest of the blocks. If `before` is a base snapshot's header, so is the result.
+    For the first block, `before` is None, and the block must follow `at` if that is given.
 
-    Raises ForeignBlockError for a base or another shard's block, and BlockGapError if it does not follow.
+    Raises ForeignBlockError for a snapshot or another shard's block, and BlockGapError for a gap.
     """
     cursor = before.cursor if before is not None else at
     if block.base or (before is not None and before.shard != block.shard):
@@ -156,23 +156,24 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
 
 
 def as_base(folded: Block) -> Block:
-    """Convert the folded headers of all of a shard's blocks into a base header."""
+    """Convert the merged headers of all of a shard's blocks into the header of a base snapshot."""
     filters = {name: _counting(change) for name, change in folded.filters.items()}
     return replace(folded, base=True, after=None, tables={}, filters=filters)
 
 
 def fold_onto_base(base: Block | None, block: Block) -> Block:
-    """Merge a block's header onto a base header. `base` is None for the shard's first block."""
+    """Merge a block's header into a base snapshot's header. `base` is None for the shard's first block."""
     return as_base(fold(None, block)) if base is None else fold(base, block)
 
 
 def merged_filter(
     before: FilterDelta | None, change: FilterDelta, *, counting_only: bool
 ) -> FilterDelta:
-    """Merge two filter deltas, keeping the newest version of each line and the later clock.
+    """Merge two updates of an admission filter, keeping the newest counts and the later clock.
 
     If the configurations differ, `change` replaces `before`.
-    counting_only: Drop expired lines, which were last used two or more periods ago.
+
+    counting_only: Whether to drop expired counts.
     """
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:
@@ -189,7 +190,7 @@ def merged_filter(
 
 
 def _counting(change: FilterDelta) -> FilterDelta:
-    """Drop expired lines, as AdmissionFilter.export() does."""
+    """Drop the expired counts from an admission filter's update."""
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     counting = (periods > 0) & (periods >= change.period - 1)
     if counting.all():

@@ -61,11 +61,11 @@ class BlockLog:
         return self._bytes
 
     def append(self, block: Block) -> None:
-        """Append a sealed block and wake the readers, without waiting for them.
+        """Append a finished block of changes, and wake the waiting readers.
 
         A block of a later generation that does not follow the newest block clears the log. Raises
         BlockGapError for a gap within a generation, ForeignBlockError for an older generation, and BlockError
-        for a base block.
+        for a full snapshot.
         """
         if block.base:
             raise BlockError(
@@ -95,9 +95,9 @@ class BlockLog:
             self._changed.notify_all()
 
     def read(self, after: Cursor, limit: int = 64) -> list[Block]:
-        """Return up to `limit` blocks after a cursor, in order, or an empty list if there are none yet.
+        """Return up to `limit` blocks of changes after a cursor, in order. The list may be empty.
 
-        Raises BlockGapError if the next block was dropped, or ForeignBlockError if a new generation continued
+        Raises BlockGapError if the next block was dropped, or ForeignBlockError if a new leader continued
         from another cursor. In both cases, the reader must reload a base snapshot.
         """
         with self._changed:
@@ -142,7 +142,7 @@ class BlockLog:
             self._changed.notify_all()
 
     def _has_news(self, after: Cursor) -> bool:
-        """Return whether a block follows the cursor. A cursor from a base may be ahead of the log."""
+        """Return whether the log has blocks that a reader at this cursor has not seen."""
         if not self._blocks:
             return False
         newest = self._blocks[-1][0]

@@ -35,10 +35,10 @@ _LEAST_COUNTED = 2  # an admission threshold below this needs no filter
 
 
 class ChangeSet:
-    """The accumulated changes to one table within the buckets [first_bucket, end_bucket), by fid.
+    """The accumulated changes to one table's rows within the hash buckets [first_bucket, end_bucket).
 
-    Memory is proportional to the number of changed fids, not the number of changes. If width and state_width
-    are 0, only the fids are recorded.
+    Memory is proportional to the number of changed feature IDs, not the number of changes. If width and
+    state_width are 0, only the IDs are recorded.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class ChangeSet:
         return self._n
 
     def absorb(self, change: TableDelta) -> None:
-        """Add a later block's removals, then its rows. Raises ShapeError."""
+        """Add newer changes to the set, applying removals before updated rows. Raises ShapeError."""
         if self.width and (change.weights.shape[1], change.state.shape[1]) != (
             self.width,
             self.state_width,
@@ -107,7 +107,7 @@ class ChangeSet:
         return self._grouped
 
     def merged(self) -> TableDelta:
-        """Return the changes as one delta, with the newest rows and the fids that remain removed."""
+        """Return the changes as one delta, with the newest rows and the feature IDs that remain removed."""
         n = self._n
         gone = self.kinds[:n] == merge.REMOVED
         rows: slice | npt.NDArray[np.bool_] = ~gone if gone.any() else slice(0, n)
@@ -174,11 +174,10 @@ def _for_reading(array: A) -> A:
 def merge_blocks(blocks: Sequence[Block]) -> Block:
     """Merge consecutive incremental blocks of one shard into a single block with the same effect.
 
-    The result follows the first block's predecessor, and has the last block's cursor and progress. It holds
-    the newest version of each row, dense variable and filter line, and every fid whose last change was a
-    removal.
+    The result holds the newest version of each row, dense variable and admission count, and every feature ID
+    whose last change was a removal.
 
-    Raises SpecError without blocks, ForeignBlockError for base blocks or mixed models or shards,
+    Raises SpecError for an empty list, ForeignBlockError for snapshots or mixed models or shards,
     BlockGapError for a gap, and ShapeError for mismatched rows.
     """
     if not blocks:
@@ -222,13 +221,14 @@ def combined_header(
     owns_dense: Callable[[str], bool],
     filters_of: Sequence[Block],
 ) -> Block:
-    """Build the base header of a new shard at cursor `at` from the old shards' headers, for resharding.
+    """Build the snapshot header of a new shard from the headers of the old shards, for resharding.
 
     Clocks, owners and the push count are the maximum over all shards, and shard 0 gets the summed counters.
-    Raises SpecError if a table's filters have different configurations.
-    headers, positions: The base headers of all old shards, and their common stream positions.
+    Raises SpecError if a table's admission filters have different configurations.
+
+    headers, positions: The snapshot headers of all old shards, and their common stream offsets.
     owns_dense: Returns whether a dense variable belongs to the new shard.
-    filters_of: The old shards whose fids the new shard gets. Merging their filters lowers no count.
+    filters_of: The old shards from which the new shard takes rows. Their admission filters are merged.
     """
     newest = max(headers, key=lambda header: (header.event_ts_us, header.cursor))
     dense: dict[str, DenseDelta] = {}

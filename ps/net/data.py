@@ -27,11 +27,10 @@ class ShardData(Protocol):
     def check(
         self, shard: int, shards: int, requested: Call, generation: int | None = None
     ) -> None:
-        """Raise NotLeadingError unless this process may serve the call. This precedes every other call.
+        """Raise NotLeadingError unless this process may serve the requested call.
 
-        The process must hold shard `shard` of `shards`, and lead it for LEADERS_CALLS. If `generation` is
-        given, it must match, so that a process that was restored never accepts calls meant for its earlier
-        state.
+        The process must hold shard `shard` of `shards`, and be its leader for LEADERS_CALLS. If `generation`
+        is given, it must match the shard's generation.
         """
         ...
 
@@ -50,7 +49,7 @@ class ShardData(Protocol):
         ...
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        """See ps.handle.AligningShard."""
+        """Report a worker's progress, and return its next event-time window, or None on timeout."""
         ...
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
@@ -62,5 +61,5 @@ class ShardData(Protocol):
         ...
 
     def base(self) -> Block:
-        """Return an immutable base block with the full state as of a sealed epoch."""
+        """Return an immutable full snapshot of the shard."""
         ...

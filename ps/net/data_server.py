@@ -79,9 +79,9 @@ class ShardDataServer:
         return join_host_port(host, self._port)
 
     def start(self) -> None:
-        """Start listening, and make the process keep freed memory (base.allocator).
+        """Start listening. Raises SpecError if the address is unavailable.
 
-        Raises SpecError if the address is unavailable.
+        This also makes glibc keep freed memory for reuse (base.allocator).
         """
         keep_freed_memory()
         address = join_host_port(self._host, self._requested_port)

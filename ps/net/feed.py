@@ -1,4 +1,4 @@
-"""A feed of all shards' blocks from their current leaders, for serving replicas in other processes."""
+"""A feed that delivers model updates from each shard's leader to a serving replica in another process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FeedStatus:
-    """A feed's block counts by source, and the reason for each shard that currently delivers nothing."""
+    """A feed's counts of received updates by source, and the error of each shard that delivers none."""
 
     counts: SourceCounts
     faults: Mapping[int, str]
@@ -41,7 +41,7 @@ class FeedStatus:
 
 @dataclass
 class _Followed:
-    """One shard's state. after: The reader's last cursor. missed: Blocks from a pause are still due."""
+    """The feed's state for one shard. `missed` is set until the updates from a pause have been delivered."""
 
     leader: Leader | None
     source: FallbackSource
@@ -51,10 +51,10 @@ class _Followed:
 
 
 class LeaderFeed:
-    """A serving.replica.follower.BlockFeed that follows the leaders in a changing routing table.
+    """A feed of model updates that follows each shard's current leader. It implements BlockFeed.
 
-    One thread per shard waits for the next block. After a pause, all missed blocks of a shard come from its
-    leader merged into one, so that a state that was rolled back during the pause is never served.
+    One thread per shard waits for the next block of changes. After a pause, the missed blocks are merged into
+    one, so that a state that was rolled back during the pause is never served.
 
     routing_table: The initial table, which fixes the number of shards. connect: Opens a leader's connection.
     store: An optional fallback for leaders. selection: The part of each block to request, or None for all.
@@ -136,7 +136,7 @@ class LeaderFeed:
         self._on_news()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's blocks after a cursor. This blocks only to fetch those missed during a pause."""
+        """Return a shard's updates after the given sync epoch. This blocks only after a pause."""
         after = Cursor(after_epoch, generation)
         with self._changing:
             followed = self._shards[shard]
@@ -148,7 +148,7 @@ class LeaderFeed:
         return followed.watch.take(after)
 
     def base(self, shard: int) -> Block:
-        """Return a shard's base block from the store or from its leader.
+        """Return a full snapshot of a shard, from the checkpoint store or from the shard's leader.
 
         Raises BlockError while paused, NotLeadingError until the new leader is known, and
         ShardUnavailableError or StoreError if neither source can provide it.

@@ -18,16 +18,17 @@ class BlockSource(Protocol):
     """A thread-safe source of one shard's blocks, such as ps.net.remote.RemoteShard."""
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        """Return the blocks after a cursor, waiting up to wait_s for the first. The list may be empty.
+        """Return the blocks of changes after a cursor, waiting up to wait_s for the first. The list may be
+        empty.
 
         selection: The part of each block to return, or None for all.
-        Raises ShardUnavailableError, NotLeadingError, or BlockGapError or ForeignBlockError (restart from
-        base()).
+        Raises ShardUnavailableError or NotLeadingError. After BlockGapError or ForeignBlockError, restart
+        from base().
         """
         ...
 
     def base(self, selection: Selection | None = None) -> Block:
-        """Return the shard's newest full state, or its selected part. Raises as read() does if unavailable."""
+        """Return the shard's newest full snapshot, or its selected part. Raises as read() does."""
         ...
 
     def close(self) -> None:
@@ -37,7 +38,7 @@ class BlockSource(Protocol):
 
 @dataclass
 class SourceCounts:
-    """Counts of the blocks read from each source, shared by a feed's successive sources."""
+    """Counts of the updates and snapshots that a feed has read from leaders and from the checkpoint store."""
 
     blocks_from_leader: int = 0
     blocks_from_store: int = 0
@@ -46,10 +47,11 @@ class SourceCounts:
 
 
 class FallbackSource:
-    """A source of one shard's blocks that combines its leader and the store. Either may be None.
+    """A source of one shard's updates that reads from its leader or the checkpoint store. Either may be None.
 
-    Blocks come from the leader, or from the store if the leader is unavailable or has dropped them. Base
-    blocks come from the store to spare the leader, unless the store has no suitable one.
+    Incremental blocks come from the leader, or from the store if the leader is unavailable or has dropped
+    them. Full snapshots come from the store if possible, to reduce the load on the leader.
+
     selection: The rows and columns to request from the leader. Blocks from the store are not filtered.
     """
 
@@ -72,7 +74,7 @@ class FallbackSource:
         self._closed = threading.Event()
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Return the blocks after a cursor. With no leader and nothing in the store, wait and return none."""
+        """Return the blocks of changes after a cursor, from the leader or else from the checkpoint store."""
         error: PsError | None = None
         if self.leader is not None:
             try:
@@ -94,7 +96,10 @@ class FallbackSource:
         raise error
 
     def base(self, *, beyond: Cursor | None = None) -> Block:
-        """Return a base block. One from the store must be newer than `beyond`, or than read()'s last gap."""
+        """Return a full snapshot of the shard, preferring the checkpoint store to the leader.
+
+        A stored snapshot must be newer than `beyond`, by default the cursor at which read() found a gap.
+        """
         if self._store is not None and not self._closed.is_set():
             try:
                 stored = self._store.base(self._shard, self._shards, beyond=beyond or self._lost)
@@ -108,7 +113,7 @@ class FallbackSource:
         return self.base_of_leader()
 
     def base_of_leader(self) -> Block:
-        """Return a base block from the leader, bypassing the store. Raises ShardUnavailableError."""
+        """Return a full snapshot from the shard's leader, bypassing the store. Raises ShardUnavailableError."""
         if self.leader is None:
             raise ShardUnavailableError(
                 f"the leader of shard {self._shard}",

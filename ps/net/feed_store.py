@@ -1,4 +1,4 @@
-"""Read blocks from the checkpoint store, for readers whose leader is unavailable or has dropped them."""
+"""Read model updates from the checkpoint store, as a fallback if a shard's leader cannot provide them."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ _MOST_WAYS = 8
 
 
 class StoredBlocks:
-    """A thread-safe reader of each shard's blocks in the newest intact checkpoint.
+    """A thread-safe reader of each shard's updates and snapshots in the newest intact checkpoint.
 
-    model: The model fingerprint. Checkpoints of other models are ignored, and all blocks are labeled with it.
-    with_state: Whether to read optimizer state, which only standbys need. buckets: The rows to put in a base.
+    model: The model fingerprint. Checkpoints of other models are ignored.
+    with_state: Whether to read optimizer state, which only standbys need.
+    buckets: The hash buckets whose rows a snapshot includes.
     poll_every_s: The minimum interval between checks for a newer checkpoint.
     """
 
@@ -64,10 +65,7 @@ class StoredBlocks:
         return None if found is None else len(found.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
-        """Return the next few stored blocks after a cursor, or an empty list. Raises StoreError.
-
-        Blocks hold full rows, so the cursor may also lie inside a merged block of a single generation.
-        """
+        """Return the next few stored blocks of changes after a cursor, or an empty list. Raises StoreError."""
         damaged: set[str] = set()
         for _ in range(_MOST_WAYS):
             manifest = self._look(shards, damaged)
@@ -84,7 +82,7 @@ class StoredBlocks:
         return []
 
     def base(self, shard: int, shards: int, *, beyond: Cursor | None = None) -> Block | None:
-        """Return a shard's base block from the newest checkpoint, or None if none is newer than `beyond`.
+        """Return a shard's full snapshot from the newest checkpoint, or None if none is newer than `beyond`.
 
         Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two file
         sections. Raises StoreError.
@@ -104,7 +102,7 @@ class StoredBlocks:
         return None
 
     def bases_at(self, at: Cursor, shards: int) -> Iterator[Block]:
-        """Yield every shard's base block from one checkpoint, holding one shard in memory at a time.
+        """Yield a full snapshot of each shard in one checkpoint, holding one shard in memory at a time.
 
         Raises StoreError, or BlockError if the checkpoint has a different number of shards.
         """
@@ -157,7 +155,7 @@ class StoredBlocks:
 
 
 def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
-    """Return the index of the chain's block that a reader at this cursor applies next, or None."""
+    """Return the index of the stored block that a reader at this cursor needs next, or None if there is none."""
     for number, end in enumerate(chain.blocks):
         begin = chain.blocks[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:

@@ -62,7 +62,7 @@ class BlockPrefetcher:
         return self._fault
 
     def start(self, after: Cursor | None) -> None:
-        """Start the thread, from a cursor if one is known."""
+        """Start the prefetching thread. `after` is the reader's cursor, or None if it is not known yet."""
         self._begin = self._end = after
         self._thread.start()
 
@@ -138,7 +138,7 @@ class BlockPrefetcher:
                 self._on_news()
 
     def _record(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
-        """Store a response unless the cursor has moved. Return whether the reader should be notified."""
+        """Store fetched blocks unless the reader's cursor has changed. Return whether to notify the reader."""
         with self._changed:
             if self._stopped or after != self._end:
                 return False

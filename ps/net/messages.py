@@ -46,7 +46,7 @@ class TargetShard(NamedTuple):
 
 
 def pull_request(requested: TargetShard, fids: Mapping[str, arrays.U64], *, dense: bool) -> bytes:
-    """Encode a pull request for uint64[n] fids by table. Raises ShapeError."""
+    """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
     arrays = []
     for table, wanted in fids.items():
         if wanted.ndim != 1:
@@ -181,7 +181,7 @@ def read_receipt_response(data: bytes) -> PushReceipt:
 
 
 def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
-    """Encode a fence request with the generation of each partition's owner."""
+    """Encode a request that tells a shard which worker generation owns each partition."""
     return seal_message(MessageKind.FENCE, [*requested, sorted(owners.items())])
 
 
@@ -219,7 +219,7 @@ def read_positions_response(data: bytes) -> Positions:
 
 
 def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
-    """Encode a worker's report, and how long it waits for a window."""
+    """Encode a worker's progress report, with the time that it will wait for an event-time window."""
     member = report.membership
     joins = member and [
         member.partitions,
@@ -248,7 +248,7 @@ def read_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
 
 
 def window_response(window: Window | None) -> bytes:
-    """Encode a window, or None if the worker must send its report again."""
+    """Encode the event-time window granted to a worker, or None if the worker must report again."""
     return seal_message(MessageKind.WINDOW, [window and astuple(window)])
 
 
@@ -283,7 +283,7 @@ def read_read_request(data: bytes) -> tuple[TargetShard, Cursor, int, Selection 
 
 
 def base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:
-    """Encode a request for a base block, or for its selected part."""
+    """Encode a request for a shard's full snapshot, or for the selected part of it."""
     if selection is None:
         return seal_message(MessageKind.BASE, [*requested])
     return seal_message(
@@ -299,7 +299,7 @@ def read_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
 
 
 def block_response(n_bytes: int) -> bytes:
-    """Encode the announcement of a block of n_bytes, which follows in pieces (ps.block.codec)."""
+    """Encode a message that announces the size of the serialized block that follows it."""
     return seal_message(MessageKind.BLOCK, [n_bytes])
 
 

@@ -108,7 +108,7 @@ class PushStream:
             )
 
     def _settle(self, respond: bytes) -> None:
-        """Complete the oldest pending push. If it was rejected, raise the error and leave it pending."""
+        """Deliver a response to the oldest pending push, or raise the shard's error."""
         receipt = read_receipt_response(respond)
         with self._changing:
             if not self._in_flight:

@@ -67,7 +67,7 @@ class RemoteShard:
         """Connect to the data service at `address`, which must hold shard `shard` of `shards`.
 
         generation: The generation that the leader must have for pulls and pushes, or None for any.
-        This also makes the process keep freed memory (base.allocator).
+        This also makes glibc keep freed memory for reuse (base.allocator).
         """
         keep_freed_memory()
         self.address = address
@@ -111,9 +111,10 @@ class RemoteShard:
         return _PendingPull(self, self._begin(self._pull, request))
 
     def begin_push(self, push: Push) -> PendingPush:
-        """Start a push. Its arrays may be reused once this returns, and the caller limits in-flight pushes.
+        """Send a push without waiting for the response. The caller must limit the number of pushes in flight.
 
-        Invalid gradients are rejected here, so that they do not fail the pushes that follow on the stream.
+        The push's arrays may be reused once this returns. Invalid gradients are rejected before they are
+        sent.
         """
         for table, part in push.rows.items():
             check_gradient(f"table {table!r}", part.grads)
@@ -154,7 +155,7 @@ class RemoteShard:
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
 
     def base(self, selection: Selection | None = None) -> Block:
-        """Return the full state as of a sealed epoch, or its selected part. Raises CorruptBlockError."""
+        """Return a full snapshot of the shard, or the selected part of it. Raises CorruptBlockError."""
         request = messages.base_request(self._requested, selection)
         blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
         if len(blocks) != 1:
@@ -256,8 +257,6 @@ class RemoteShard:
 
 @dataclass(frozen=True, slots=True)
 class _PendingPull:
-    """An in-flight pull."""
-
     remote: RemoteShard
     call: Any
 

@@ -1,4 +1,4 @@
-"""Selections: the part of a shard's blocks that a replica requests (ADR 0075)."""
+"""Select the tables, columns and hash buckets of a shard's updates that a replica needs (ADR 0075)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _CACHED_BLOCKS = 2
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The tables and buckets of a block that a replica needs, plus the dense weights. Filters are omitted.
+    """The tables and hash buckets of a shard's updates that a replica needs, plus the dense weights.
 
     tables: Pairs of a table name and the optimizer state columns to keep, sorted by name.
     """
@@ -68,16 +68,16 @@ class _Encodings:
 
 
 class SelectionCache:
-    """A thread-safe cache that encodes each of a shard's newest blocks once per distinct selection."""
+    """A thread-safe cache of a shard's newest serialized updates, shared by replicas with equal selections."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._newest: list[_Encodings] = []
 
     def encoded(self, block: Block, selection: Selection | None) -> list[bytes | memoryview]:
-        """Return the bytes of the selected part of a block, in pieces. Raises ShapeError.
+        """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError.
 
-        Bases are not cached, because each is exported for one reader and is as large as the shard.
+        Full snapshots are not cached, because each is exported for one reader and is as large as the shard.
         """
         if selection is None or block.base:
             return list(encoded_parts(selected(block, selection)))
@@ -88,7 +88,7 @@ class SelectionCache:
             return found.parts[selection]
 
     def _encodings(self, block: Block) -> _Encodings:
-        """Find or add the entry of a block. A reader that catches up on old blocks evicts no newer ones."""
+        """Return a block's cache entry, creating it if needed. Only the newest blocks stay cached."""
         with self._lock:
             found = next((one for one in self._newest if one.block is block), None)
             if found is None:

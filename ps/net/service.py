@@ -35,7 +35,6 @@ class DataService:
     """A thread-safe gRPC service that forwards calls to a ShardData."""
 
     def __init__(self, data: ShardData, token: str) -> None:
-        """Serve `data` to callers that present `token`."""
         self._data = data
         self._token = token.encode()
         self._selections = SelectionCache()
@@ -70,7 +69,7 @@ class DataService:
     def _streamed(
         self, answers: Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
-        """Wrap a handler like _unary(), but with a stream of responses."""
+        """Wrap a handler that streams responses, so that the token is checked before the request is read."""
 
         def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
             self._admit(context)
@@ -79,7 +78,6 @@ class DataService:
         return grpc.stream_stream_rpc_method_handler(admitted)
 
     def pull(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Return the requested rows and, optionally, the dense variables."""
 
         def work() -> bytes:
             requested, fids, dense = messages.read_pull_request(request)
@@ -115,7 +113,6 @@ class DataService:
         return _respond("fence", work)
 
     def positions(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Return the shard's stream positions."""
 
         def work() -> bytes:
             self._check(messages.read_positions_request(request), "positions")
@@ -125,7 +122,7 @@ class DataService:
         return _respond("positions", work)
 
     def align(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Return a worker's event-time window, waiting for it as long as requested."""
+        """Return the event-time window that a worker may train on, waiting up to the request's timeout."""
 
         def work() -> bytes:
             requested, report, wait_ms = messages.read_align_request(request)
@@ -137,7 +134,7 @@ class DataService:
         return _respond("align", work)
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Stream the blocks after a cursor, waiting for the first as long as requested."""
+        """Stream the blocks of changes after a cursor, waiting up to the request's timeout for the first."""
         try:
             requested, after, wait_ms, selection = messages.read_read_request(request)
             self._check(requested, "read")
@@ -164,7 +161,7 @@ class DataService:
         yield from self._pieces("base", block, selection)
 
     def _pieces(self, call: Call, block: Block, selection: Selection | None) -> Iterator[bytes]:
-        """Yield the announcement and the bytes of the selected part of a block."""
+        """Yield a message with the size of a block's selected part, and then its serialized bytes in pieces."""
         try:
             parts = self._selections.encoded(block, selection)
         except PsError as error:

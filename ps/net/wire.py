@@ -137,7 +137,7 @@ class Message:
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
-        """Yield the head, which must have `length` fields. On exit, check that all arrays were read."""
+        """Yield a reader of the message's `length` header fields. On exit, check that all arrays were read."""
         name = self.kind.name.lower()
         try:
             yield Fields(name, self._head, "head", length)

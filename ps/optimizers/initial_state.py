@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 def initial_state(optimizer: Optimizer, weights: F32) -> F32:
     """Return the initial optimizer state, float32[n, state_width], for weights, float32[n, width].
 
-    This matches ps.kernels.optimize.init_state. FTRL derives weights from its state, so that is centered on
-    them.
+    FTRL computes its weights from its state, so its state is set to reproduce the given weights.
     """
     width = weights.shape[1]
     words = np.empty(width + optimizer.state_width(width), np.float32)

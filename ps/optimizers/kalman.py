@@ -27,18 +27,18 @@ _SMALLEST_VARIANCE = np.float32(1e-12)
 
 @dataclass(frozen=True, slots=True)
 class Kalman(Optimizer):
-    """An extended Kalman filter with a diagonal covariance (compare Graepel et al. 2010, section 3).
+    """An optimizer based on an extended Kalman filter with a diagonal covariance (Graepel et al. 2010,
+    section 3).
 
     Each weight's variance acts as its learning rate, and shrinks with data. An update never moves a logit
-    past the example's target. State: the first weight's variance and trace, and one variance for the row's
-    others.
+    past the example's target. State: the first weight's variance and trace, and one variance for the
+    remaining weights.
 
     variance: The prior variance of a logit, divided equally among the `fields` features.
     interaction: The prior variance of the embedding dot products.
     forgetting: The variance added back per occurrence, so that the model keeps adapting.
     redundancy: Shrinks variances faster with more features, because features carry overlapping information.
-    gain_rate: The rate at which per-example training adapts each feature's gain (IDBD, Sutton 1992). A
-        feature whose weights are repeatedly corrected in one direction learns faster.
+    gain_rate: The rate at which per-example training adapts each feature's step size (IDBD, Sutton 1992).
     """
 
     variance: float = 2.0
@@ -78,9 +78,9 @@ class Kalman(Optimizer):
         )
 
     def evidence(self, state: F32) -> F32:
-        """Return the precision that each row's first weight has gained from examples.
+        """Return the precision (inverse variance) that each row's first weight has gained from training.
 
-        `redundancy` inflates it. Dividing by the factor's root gives the coverage in docs/guides/ranking.md#exploration.
+        The value is divided by the square root of the `redundancy` factor, which would otherwise inflate it.
         """
         first, counted_twice = self.hyper()[[KALMAN_WEIGHT, KALMAN_REDUNDANCY]]
         reported = 1 / np.maximum(state[:, 0], _SMALLEST_VARIANCE) - 1 / first
@@ -127,6 +127,5 @@ class RunningMean(Optimizer):
         return packed(self.group, self.horizon, self.prior, self.start)
 
     def with_learning_rate(self, learning_rate: float) -> RunningMean:
-        """Return self, because running means have no learning rate."""
         del learning_rate
         return self

@@ -56,7 +56,7 @@ class Optimizer(ABC):
         return None
 
     def evidence_column(self, state_width: int) -> int:
-        """Return the only column of the state that evidence() reads."""
+        """Return the index of the optimizer state column that evidence() uses to estimate uncertainty."""
         del state_width
         return 0
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SharedAligner:
-    """An Aligner behind a lock. Workers use the one of shard 0, so alignment does not depend on the coordinator."""
+    """A thread-safe wrapper of the event-time Aligner. Workers use the instance on shard 0."""
 
     def __init__(self) -> None:
         self._aligner = Aligner()
@@ -23,7 +23,7 @@ class SharedAligner:
     def report(
         self, report: Report, wait_s: float, clock: Clock, trained: Trained
     ) -> Window | None:
-        """Return the response to a report, or None if there is none within wait_s. See Aligner.report."""
+        """Record a worker's progress, and return its next event-time window, or None on timeout."""
         aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
         with self._changed:
             while True:
@@ -38,6 +38,6 @@ class SharedAligner:
                     return None
 
     def state(self) -> tuple[float, int]:
-        """Return the event-time spread in seconds, and the number of batches that were behind."""
+        """Return the workers' event-time spread in seconds, and the number of lagging batches."""
         with self._changed:
             return self._aligner.spread_s, self._aligner.batches_behind

@@ -1,4 +1,4 @@
-"""A thread-safe wrapper of a shard, which interleaves pulls and pushes with the sealing of epochs."""
+"""A thread-safe wrapper of a shard, which serves pulls and pushes while it collects changes to publish."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class RecentShardStatus:
 
 @dataclass(frozen=True, slots=True)
 class ShardServerLimits:
-    """Limits on the sealed blocks that a shard server keeps for lagging readers and for the store.
+    """Limits on the blocks of changes that a shard server buffers for lagging readers and for checkpoints.
 
     has_readers, has_store: If False, no blocks are kept for that purpose.
     """
@@ -102,7 +102,7 @@ class ConcurrentShard:
 
     @property
     def generation(self) -> int:
-        """The generation at which the shard leads, or the last one that it replicated."""
+        """The shard's leader generation: its own if it leads, or else that of the last update it replicated."""
         return self._shard.cursor.generation
 
     @property
@@ -112,7 +112,7 @@ class ConcurrentShard:
 
     @property
     def has_led(self) -> bool:
-        """Whether this copy has ever been the leader, and so may hold updates that are in no block."""
+        """Whether this copy has ever been the leader, in which case it may hold unpublished updates."""
         return self._has_led
 
     @property
@@ -163,15 +163,15 @@ class ConcurrentShard:
         return self._aligner.report(report, wait_s, clock, self._shard.trained)
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Call Shard.fence under the lock. Raises NotLeadingError unless this copy leads."""
+        """Reject future pushes from replaced workers. Raises NotLeadingError unless this copy is the leader."""
         with self._lock:
             self._must_lead("a fence")
             self._shard.fence(owners)
 
     def base(self, sealed_us: int) -> Block:
-        """Export a base block from which a reader can continue with the next block. This blocks other calls.
+        """Export a full snapshot from which a new reader can start. Pulls and pushes wait meanwhile.
 
-        Updates since the last sealed epoch are included, and appear again in the next block.
+        Updates of the current sync epoch are included, and appear again in the next block of changes.
         """
         with self._sealing:
             self._finish()
@@ -184,10 +184,10 @@ class ConcurrentShard:
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
     ) -> list[Block]:
-        """Return the blocks after a cursor, or none if wait_s passes or `unless` returns True first.
+        """Return the blocks of changes after a cursor, or [] if wait_s passes or `unless` returns True first.
 
-        Raises BlockGapError or ForeignBlockError if the reader must reload a base block. A reader that is
-        ahead of a restored shard waits instead, because a base is useless to it before the next epoch.
+        Raises BlockGapError or ForeignBlockError if the reader must reload a full snapshot. A reader that is
+        ahead of a restored shard waits for the next sync epoch instead.
         """
         at = self.uncommitted.end
         is_ahead = after.generation == at.generation and after.epoch > at.epoch
@@ -206,9 +206,9 @@ class ConcurrentShard:
             return self._shard.digest()
 
     def cut(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
-        """Begin to seal an epoch, by default the next one. Later pushes belong to the following epoch.
+        """End the current sync epoch and number it `epoch`, or the next number if None. seal() publishes it.
 
-        gather_rows: The rows to copy before releasing the lock. Raises NotLeadingError.
+        gather_rows: The changed rows to copy before releasing the lock. Raises NotLeadingError.
         """
         with self._sealing:
             self._finish()
@@ -224,16 +224,17 @@ class ConcurrentShard:
                     self._gathered = self._shard.gather(gather_rows)
 
     def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
-        """Seal the current epoch, letting other calls run in between, and return the newest sealed cursor.
+        """End the current sync epoch, publish its changes, and return the cursor of the newest finished
+        epoch.
 
-        1. Cut the epoch, numbering it `epoch` or, if that is None, the next number.
-        2. Copy out its rows in pieces.
+        1. End the epoch, numbering it `epoch` or, if that is None, the next number.
+        2. Copy its changed rows in pieces, so that other calls can run in between.
         3. Keep its block for the store.
         4. Publish the block to readers, so that everything they have can be saved.
 
-        A repeated or late request has no effect. If the shard has used the number itself
-        (ps.server.unattended), it takes the next one, because the caller needs all pushes so far. An epoch
-        that an error interrupted is finished first. Raises NotLeadingError.
+        A repeated or late request has no effect. If the shard has already used the number
+        (ps.server.unattended), it takes the next one. An epoch that an error interrupted is finished first.
+        Raises NotLeadingError.
         """
         self.cut(epoch, sealed_us, self._first_turn_rows)
         with self._sealing:
@@ -244,7 +245,7 @@ class ConcurrentShard:
         return self.uncommitted.end
 
     def follow(self, block: Block, still: Callable[[], bool]) -> bool:
-        """Apply a leader's block like Shard.apply. Return False if it is a repeat or still() is False."""
+        """Apply a leader's block of changes. Return False if it is a duplicate or `still()` is False."""
         with self._lock:
             if not still() or not self._shard.apply(block):
                 return False
@@ -288,10 +289,11 @@ class ConcurrentShard:
         epoch: int,
         positions: Positions,
     ) -> None:
-        """Continue leading from an earlier state, and publish the difference as the next block.
+        """Replace the shard with the earlier state `restored`, and publish the difference as the next update.
 
-        changed: Every fid that may differ, which is valid only if the current shard is at `positions`.
-        Raises SpecError, and changes nothing, if the positions differ or the generation does not increase.
+        changed: The feature IDs that may differ between the two states.
+        Raises SpecError, and changes nothing, if the shard is not at `positions` or the generation does not
+        increase.
         """
         with self._sealing:
             self._finish()
@@ -329,7 +331,7 @@ class ConcurrentShard:
             self.uncommitted.merge()
 
     def _finish(self) -> None:
-        """Finish gathering the epoch that is being sealed, if any."""
+        """Finish copying and publishing the changes of the sync epoch that has just ended, if any."""
         while True:
             with self._lock:
                 if self._gathered is None and not self._shard.is_sealing:

@@ -25,8 +25,7 @@ class ShardServerStatus:
 
     process: A random ID for each start. address: Its data service. fingerprint: Its code version.
     shard, shards: The shard that it holds and the total number, or None if it holds none.
-    cursor: Its newest epoch. For a new leader, this is the epoch that it continues from, at its own
-        generation.
+    cursor: Its newest sync epoch and its generation.
     last_error: Why a standby cannot replicate. rolled_back_at: The latest rollback's generation, or 0.
     """
 
@@ -47,9 +46,9 @@ class ShardServerStatus:
 
 @dataclass(frozen=True, slots=True)
 class SavedBlock:
-    """The result of saving a shard's sealed epochs to the store as one block.
+    """The result of saving a shard's recent changes to the checkpoint store as one block file.
 
-    head: The block without parameters. It follows the requested cursor. n_bytes: The file size.
+    head: The block's header, without parameters. n_bytes: The file size.
     rows: The row count of each table. quiet: Whether nothing changed, so that no file was written.
     """
 
@@ -70,9 +69,8 @@ class RolledBack:
 class ShardPort(Protocol):
     """The thread-safe, idempotent commands that the coordinator sends to a shard server.
 
-    `term` is the coordinator's generation. A server rejects terms below the highest that it has seen with
-    StaleTermError. A remote port raises ShardUnavailableError on a timeout, although the command may still
-    take effect.
+    `term` is the coordinator's fencing token. A server raises StaleTermError if it has seen a higher one. A
+    remote server raises ShardUnavailableError on a timeout, although the command may still take effect.
     """
 
     def hello(self) -> ShardServerStatus:
@@ -94,8 +92,8 @@ class ShardPort(Protocol):
     ) -> ShardServerStatus:
         """Become a standby of the leader at this address, and return before catching up.
 
-        The held shard is reused if possible. Otherwise the standby starts from the store or the leader's
-        base.
+        The standby reuses its current shard if possible, or else loads a checkpoint or a snapshot from the
+        leader.
         """
         ...
 
@@ -113,25 +111,25 @@ class ShardPort(Protocol):
         ...
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        """Fix the end of an epoch, so that later pushes go to the next one. seal() completes it.
+        """End the current sync epoch, so that later pushes belong to the next. Call seal() to publish it.
 
         Raises NotLeadingError.
         """
         ...
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        """Seal the current epoch as `epoch`, publish its block, and return the newest sealed cursor.
+        """End the current sync epoch as number `epoch`, publish its changes, and return the newest cursor.
 
         This has no effect if this coordinator has already requested that epoch or a later one. If the shard
-        has used the number itself, it takes the next one. Pushes continue meanwhile. Raises NotLeadingError.
+        has already used the number, it takes the next one. Pushes continue meanwhile. Raises NotLeadingError.
         """
         ...
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        """Write all sealed epochs after a cursor to the store, as one block.
+        """Write the changes of all finished sync epochs after a cursor to the checkpoint store, as one block.
 
-        after: The store's cursor. Older blocks are dropped. upto: The last epoch to save, by default the
-            newest.
+        after: The cursor of the last checkpoint. Older blocks are dropped from memory.
+        upto: The last epoch to save, by default the newest.
         Raises StoreError, or BlockGapError if the blocks after the cursor are no longer held.
         """
         ...
@@ -156,7 +154,7 @@ class ShardPort(Protocol):
         ...
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """Look up one of this shard's fids in the named table, or in every table that has its slot."""
+        """Look up one of this shard's feature IDs in the named table, or in every table that has its slot."""
         ...
 
     def inspect_slot(

@@ -26,11 +26,11 @@ _ATTEMPTS_AT_ONCE = 2
 
 
 class Replication:
-    """A thread that applies one leader's blocks to a standby, and rebuilds the standby if they do not fit.
+    """A thread that applies a leader's updates to a standby shard, and rebuilds the standby after a gap.
 
-    A base block includes the leader's updates since its last epoch, which a promoted standby would never
-    publish to readers. So a shard built from a base is installed only after the next block, which repeats
-    them.
+    A snapshot from the leader includes unpublished updates, which would never reach replicas if the standby
+    were promoted. A standby built from a snapshot is therefore installed only after the leader's next block
+    of changes.
 
     held: The shard to continue with, or None to build a new one.
     replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
@@ -119,7 +119,7 @@ class Replication:
             self._thin_out(held)
 
     def _thin_out(self, held: ConcurrentShard) -> None:
-        """Drop saved blocks before merging, so that no merge spans the store's cursor."""
+        """Free memory by dropping the blocks that are already in a checkpoint and merging the others."""
         try:
             saved = self._bootstrap.saved()
         except PsError as error:
@@ -130,7 +130,7 @@ class Replication:
         held.merge_unsaved()
 
     def _begin(self, feed: BlockSource) -> None:
-        """Rebuild the standby from the store or, if that fails or did not help, from the leader's base."""
+        """Rebuild the standby from the checkpoint store, falling back to a snapshot from the leader."""
         if self._attempts >= _ATTEMPTS_AT_ONCE:
             self._ended.wait(_RETRY_S)
         if self._ended.is_set():

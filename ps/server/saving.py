@@ -1,4 +1,4 @@
-"""Save a shard's sealed epochs to the checkpoint store as a single block."""
+"""Save a shard's recent changes to the checkpoint store as a single block file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def save(
     location: Location, uncommitted: UncommittedBlocks, after: Cursor, upto: int | None = None
 ) -> SavedBlock:
-    """Write all sealed epochs after the store's cursor, up to the epoch `upto`, as one block.
+    """Save the changes between the last checkpoint (`after`) and the sync epoch `upto` as one block file.
 
     1. Drop the blocks that the store already has.
     2. Select the later blocks, and remember their end, which may become the store's cursor.

@@ -81,13 +81,13 @@ class ShardAccess:
         return self._holding("its blocks").read(after, wait_s, unless)
 
     def wake_readers(self) -> None:
-        """Make waiting readers recheck their `unless` condition."""
+        """Wake the readers that are waiting for updates, so that they can check whether to stop waiting."""
         held = self._held
         if held is not None:
             held.log.wake()
 
     def base(self) -> Block:
-        """Export a base block. Pulls and pushes wait while it is copied."""
+        """Export a full snapshot of the shard. Pulls and pushes wait while it is copied."""
         return self._holding("a base snapshot").base(self._clock.now_us())
 
     def _holding(self, requested: str) -> ConcurrentShard:

@@ -1,4 +1,4 @@
-"""Restore a shard server's shard from checkpoints, and find the fids that changed between two of them."""
+"""Restore a shard from checkpoints, and find the feature IDs that changed between two checkpoints."""
 
 from __future__ import annotations
 
@@ -70,10 +70,11 @@ def changed_in(
     restored: Shard,
     present: Callable[[], Shard],
 ) -> dict[str, U64]:
-    """Return every fid in which a shard may differ between two checkpoints, as uint64[n] by table.
+    """Return the feature IDs whose rows may differ between two checkpoints of a shard, as uint64[n] by table.
 
-    restored: The shard at `earlier`. present: Returns the shard at `later`. It is called only if blocks in
-        between are gone, in which case all fids are returned. Raises StoreError.
+    restored: The shard at `earlier`.
+    present: Returns the shard at `later`. It is called only if the blocks in between were deleted, in which
+        case all IDs are returned. Raises StoreError.
     """
     number, shards = restored.spec.shard, len(earlier.shards)
     if shards == len(later.shards):
@@ -89,7 +90,7 @@ def changed_in(
 
 
 def count_changed(restored: Shard, changed: Mapping[str, U64]) -> tuple[int, int]:
-    """Return how many of the changed fids have a row in the restored shard, and how many do not."""
+    """Return how many of the changed feature IDs have a row in the restored shard, and how many do not."""
     here = sum(int(np.count_nonzero(restored.table(n).contains(f))) for n, f in changed.items())
     return here, sum(fids.size for fids in changed.values()) - here
 

@@ -53,7 +53,7 @@ _CLOSE_S = 5.0
 
 
 class ShardServer(ShardAccess):
-    """A thread-safe server that is a ShardPort to the coordinator and a ShardData to workers and readers.
+    """A thread-safe server for one shard, which handles coordinator commands, pulls, pushes and replication.
 
     Role changes (restore, follow, lead, roll_back) run one at a time, in order of arrival. seal() and save()
     run concurrently with them, and hello() waits for none of these.
@@ -188,9 +188,9 @@ class ShardServer(ShardAccess):
         return self._holding("sealing an epoch").seal(epoch, sealed_us)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
-        """Seal an epoch if this shard leads and no seal was requested for after_s. Otherwise return None.
+        """Publish a sync epoch if the coordinator has requested none for `after_s` seconds.
 
-        Raises NotLeadingError if the shard has just stepped down.
+        Returns None if nothing was published. Raises NotLeadingError if the shard has just stepped down.
         """
         held = self._held
         is_time = self._clock.monotonic_s() >= self._requested_to_seal_s + after_s
@@ -237,7 +237,7 @@ class ShardServer(ShardAccess):
         return self._holding("its tables").look(lambda shard: inspection.table_statuses([shard]))
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """Look up a fid, returning nothing if another shard owns it. Raises UnknownTableError or SpecError."""
+        """Look up a feature ID, or return [] if another shard owns it. See ps.inspection for errors."""
         held = self._holding("inspecting a feature ID")
         bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
         if int(even_shard_map(held.shards)[bucket]) != held.number:

@@ -1,4 +1,4 @@
-"""Build the initial state of a standby, from a checkpoint or from the leader's base block."""
+"""Build the initial state of a standby, from a checkpoint or from a snapshot of the leader."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class StandbyBootstrap:
         return self._hold(shard, self._shards)
 
     def from_base(self, base: Block) -> ConcurrentShard:
-        """Build the shard from the leader's base block."""
+        """Build the standby shard from a full snapshot of the leader."""
         shard = Shard(self._spec)
         shard.apply(base)
         return self._hold(shard, self._shards)

@@ -1,4 +1,4 @@
-"""Keep sealing epochs while the coordinator is unresponsive, so that replicas still get updates."""
+"""Keep publishing model updates to replicas while the coordinator is unresponsive."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ _TIMEOUT_S = 2.0
 
 
 class UnattendedEpochs:
-    """A thread that makes a shard server seal epochs by itself if the coordinator's requests are overdue.
+    """A thread that makes a shard server publish sync epochs by itself while the coordinator is unresponsive.
 
-    Epoch numbers continue from the shard's own. A returning coordinator continues from the highest one.
+    A coordinator that recovers continues from the highest epoch number of any shard.
     """
 
     def __init__(self, server: ShardServer, every_s: float) -> None:

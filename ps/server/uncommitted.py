@@ -1,4 +1,4 @@
-"""Track the blocks that a shard has sealed or replicated but that are not yet in a checkpoint."""
+"""Track a shard's blocks of changes that are not yet in a checkpoint."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SAVES_REMEMBERED = 8
 
 @dataclass(frozen=True, slots=True)
 class SealedBlock:
-    """A sealed block and each table's row count after it."""
+    """A finished block of changes, and each table's row count after it is applied."""
 
     block: Block
     rows: Mapping[str, int]
@@ -37,9 +37,9 @@ class SealedBlock:
 
 
 class UncommittedBlocks:
-    """A thread-safe, ordered list of the blocks after the store's cursor, which is initially `begin`.
+    """A thread-safe, ordered list of a shard's blocks of changes that are not yet in a checkpoint.
 
-    Beyond max_bytes or max_blocks, crowded() is True, and merge() removes duplicate rows.
+    `begin` is the last saved block. Once the list exceeds max_bytes or max_blocks, call merge() to shrink it.
     """
 
     def __init__(
@@ -56,12 +56,12 @@ class UncommittedBlocks:
 
     @property
     def begin(self) -> Cursor:
-        """The store's last known cursor."""
+        """The last sync epoch and generation that are known to be in a checkpoint."""
         return self._begin.block.cursor
 
     @property
     def end(self) -> Cursor:
-        """The newest block's cursor, or the store's cursor if there are no blocks."""
+        """The cursor of the newest block, or of the last checkpoint if all blocks are saved."""
         with self._changing:
             return (self._blocks[-1] if self._blocks else self._begin).block.cursor
 
@@ -77,7 +77,7 @@ class UncommittedBlocks:
             self._blocks.append(SealedBlock(block, rows))
 
     def bridge(self, to: Cursor) -> None:
-        """Append an empty block that leads to the cursor `to`, so that the next block can follow it."""
+        """Append an empty block that ends at the cursor `to`, so that the sequence of blocks has no gap."""
         with self._changing:
             newest = self._blocks[-1] if self._blocks else self._begin
             at = newest.block.cursor
@@ -86,7 +86,7 @@ class UncommittedBlocks:
                 self._blocks.append(SealedBlock(replace(head, ingest_us=None), newest.rows))
 
     def forget(self, after: Cursor) -> bool:
-        """Drop the blocks up to the store's cursor. Return False, and drop none, if no block ends there."""
+        """Drop the saved blocks up to the cursor `after`. Return False if no block ends there."""
         with self._changing:
             number = self._number_after(after)
             if number:
@@ -128,7 +128,7 @@ class UncommittedBlocks:
             )
 
     def merge(self) -> None:
-        """Merge each run of blocks that cannot contain the store's cursor. Other calls may run meanwhile."""
+        """Merge consecutive older blocks to save memory, but never across a checkpoint boundary."""
         with self._merging:
             with self._changing:
                 runs = self._runs()

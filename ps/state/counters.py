@@ -34,7 +34,7 @@ _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 
 @dataclass(frozen=True)
 class WindowedCounters(MergeRule):
-    """Add counts and sums in sliding windows of event time.
+    """A merge rule that accumulates counts and sums in sliding windows of event time.
 
     outcomes: The number of counters in each window: one for views, and one for each label.
     numbers: The names of the columns whose values are summed.
@@ -51,7 +51,8 @@ class WindowedCounters(MergeRule):
         for window_s in self.windows_s:
             if window_s < 10 or window_s % TICK_S:
                 raise SpecError(
-                    f"a window of statistics is {window_s} s; give an even number of seconds, 10 or more"
+                    f"the statistics window of {window_s} s is invalid; give an even number of seconds, "
+                    "10 or more"
                 )
 
     @property
@@ -60,7 +61,9 @@ class WindowedCounters(MergeRule):
 
     @classmethod
     def from_stored(cls, stored: str) -> WindowedCounters | None:
-        """Return the rule that a store records as `stored`, or None if it is not a rule for counters."""
+        """Parse a counter rule from its description in a checkpoint. Return None if it describes another
+        rule.
+        """
         is_current = stored.startswith(cls.name)
         found = json.loads(stored[len(cls.name) :]) if is_current else counter_settings(stored)
         if found is None:
@@ -69,7 +72,7 @@ class WindowedCounters(MergeRule):
 
     @property
     def width(self) -> int:
-        """The number of words in a row. Unlike `layout`, this loads no kernels."""
+        """The number of 32-bit words in a row of counters."""
         cells = 2 * len(self.windows_s) * (self.outcomes + PARTS * len(self.numbers))
         return TIMES + self.outcomes + 2 + cells + ORDER_WORDS
 
@@ -82,7 +85,7 @@ class WindowedCounters(MergeRule):
 
     @cached_property
     def panes(self) -> I64:
-        """The length of each window in ticks."""
+        """The length of each window, in ticks of two seconds."""
         return np.array(self.windows_s, np.int64) // TICK_S
 
     def merge(self, rows: F32, updates: F32) -> F32:

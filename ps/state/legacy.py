@@ -1,6 +1,6 @@
-"""Read the state tables of releases up to 499ec90. New kinds of state need no entry here.
+"""Read state tables in the format of releases up to 499ec90.
 
-Those releases stored no event orders (ps.event_order), and described counters in a sentence.
+Those releases stored no event sort keys (ps.event_order), and described counters in a sentence.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _ORDER_PER_ROW = ("@statistics", "@vectors")
 
 
 def counter_settings(stored: str) -> dict[str, Any] | None:
-    """Parse a released description of counters. Return None for any other string."""
+    """Parse counter settings from an older release's text format. Return None for any other string."""
     if (found := _COUNTERS.match(stored)) is None:
         return None
     windows_s, numbers = json.loads(f"[{found[2]}]"), json.loads(found[3] or "[]")
@@ -26,13 +26,13 @@ def counter_settings(stored: str) -> dict[str, Any] | None:
 
 
 def ordered_width(table: str, width: int) -> int:
-    """Return the width of a released table's rows after event orders are appended."""
+    """Return the row width of an older release's state table after event sort keys are appended."""
     orders = width // ENTRY if table in _ORDER_PER_ENTRY else int(table in _ORDER_PER_ROW)
     return width + ORDER_WORDS * orders
 
 
 def unordered_width(table: str, width: int) -> int:
-    """Return the width that a table's rows had in those releases; the inverse of ordered_width()."""
+    """Return a state table's row width without its event sort keys, as older releases stored it."""
     if table in _ORDER_PER_ENTRY:
         return width // (ENTRY + ORDER_WORDS) * ENTRY
     return width - ORDER_WORDS * (table in _ORDER_PER_ROW)

@@ -1,6 +1,6 @@
-"""Store the original string of each ID in state tables (ADR 0024).
+"""Store the original string (name) of each feature ID in state tables (ADR 0024).
 
-A name begins in the first table, and continues under the same feature ID in as many others as it needs.
+Rows have a fixed width, so a long name is split across several tables under the same feature ID.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ _CUT = "…"
 
 
 def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
-    """Return the tables for the names of some slots.
+    """Return the specs of the state tables that store the original strings of feature IDs.
 
-    ttl_s: For each slot, how long a name stays after its ID was last seen, or None to keep it as long
-        as the embedding. Histories can keep an embedding alive after its item is gone.
+    ttl_s: For each slot, how long a string is kept after its ID was last seen. None keeps it as long as the
+        embedding.
     """
     from trilith.ps.state.tables import state_table
     from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
@@ -52,12 +52,12 @@ def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
 
 
 def name_tables_in(tables: Iterable[str]) -> list[str]:
-    """Return the tables that hold names, among the given ones."""
+    """Return the given tables that store the original strings of feature IDs."""
     return [table for table in tables if table in _WIDTHS]
 
 
 def encoded_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[U64, F32]]:
-    """Return fids and rows by table, for n names as UTF-8 bytes. A table that no name reaches is left out, except the first."""
+    """Encode n UTF-8 names as rows, and return the feature IDs and rows for each name table that is needed."""
     texts: list[bytes] = names.tolist()
     if b"\0" in b"".join(texts):
         texts = [text.replace(b"\0", _NUL) for text in texts]
@@ -74,7 +74,7 @@ def encoded_names(fids: U64, names: npt.NDArray[np.object_]) -> dict[str, tuple[
 
 
 def have_whole_names(fids: U64, read: ReadRows) -> Bool:
-    """Return which fids have a name that is not cut off."""
+    """Return a mask of the feature IDs whose original string is stored without truncation."""
     whole = np.zeros(len(fids), np.bool_)
     for table, places, raw in _parts(fids, read):
         if table == _FIRST:
@@ -85,12 +85,15 @@ def have_whole_names(fids: U64, read: ReadRows) -> Bool:
 
 
 def has_overlong_name(fids: U64, read: ReadRows) -> bool:
-    """Return whether any of the names fills the last table."""
+    """Return whether the original string of any of these feature IDs reaches the maximum stored length."""
     return bool(read(_CONTINUATIONS[-1], fids)[:, -1].any())
 
 
 def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
-    """Return the name of each fid, and whether it is whole. It is empty if there is none, and ends in an ellipsis if it is cut off."""
+    """Return each feature ID's original string, and whether it is complete.
+
+    A missing string is empty, and a truncated string ends in an ellipsis.
+    """
     texts = [b""] * len(fids)
     for _, places, raw in _parts(fids, read):
         for at, part in zip(
@@ -106,7 +109,7 @@ def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
 
 
 def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None]:
-    """Return the name of each fid, or None. tables: rows of a checkpoint, sorted by fid."""
+    """Return each feature ID's original string, or None, from checkpoint rows sorted by ID."""
 
     def read(table: str, wanted: U64) -> F32:
         rows, stored = np.zeros((len(wanted), _WIDTHS[table]), np.float32), tables.get(table)
@@ -122,7 +125,7 @@ def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None
 
 
 def _parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
-    """Yield for each table the indexes of the names that reach it, and their bytes in it."""
+    """Yield each name table with the indexes of the names that extend into it and the bytes stored there."""
     places = np.arange(len(fids))
     for table in _WIDTHS:
         if not len(places):
@@ -140,6 +143,6 @@ def _rows(texts: list[bytes], width: int) -> F32:
 
 
 def _bytes(rows: F32) -> U8:
-    """Return uint8[n, 3 * width]."""
+    """Unpack float32 rows, which store three bytes per float, into uint8[n, 3 * width]."""
     words = np.ascontiguousarray(rows, "<u4").view(np.uint8).reshape(*rows.shape, 4)
     return words[:, :, :_FLOAT_BYTES].copy().reshape(len(rows), rows.shape[1] * _FLOAT_BYTES)

@@ -30,7 +30,7 @@ def state_table(
 
 
 class StateTables:
-    """Applies state updates to a shard's tables, and keeps attached rows in step with their embeddings."""
+    """The state tables of one shard. This class applies their updates and removes their orphaned rows."""
 
     def __init__(self, tables: Mapping[str, Table]) -> None:
         self._tables = tables
@@ -64,7 +64,9 @@ class StateTables:
                 table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
 
     def remove_orphans(self) -> None:
-        """Remove the attached rows of embeddings that were removed in this epoch."""
+        """Remove the state rows, such as stored names, of the embeddings that were removed in this sync
+        epoch.
+        """
         for name, slots in self._embeddings.items():
             if slots and (gone := self._tables[name].removed_fids()).size:
                 gone = np.unique(gone[~self._has_embedding(gone)])
@@ -72,9 +74,9 @@ class StateTables:
                     table.remove(gone)
 
     def without_orphans(self, tables: Mapping[str, TableDelta]) -> dict[str, TableDelta]:
-        """Return exported tables without the attached rows of expired embeddings, for a digest.
+        """Return exported tables without the state rows of expired embeddings, for computing a digest.
 
-        Empty attached tables after the first are left out, because older stores do not have them.
+        Empty name tables after the first are left out, because older checkpoints do not have them.
         """
         found = dict(tables)
         for at, name in enumerate(self._attached):

@@ -23,9 +23,10 @@ _TOLERANCE_US = 60 * _MICROSECONDS
 
 
 def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cursor, float] | None:
-    """Return the checkpoints' ages in seconds from their timestamps, or None if those are unreliable.
+    """Return the checkpoints' ages in seconds, computed from their timestamps.
 
-    They are unreliable if one lies in the future or they are out of order, because the clock was changed.
+    Returns None if the timestamps are out of order or in the future, which indicates that the clock was
+    changed.
     """
     later_us = now_us
     for manifest in newest_first:
@@ -36,10 +37,11 @@ def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cur
 
 
 class CheckpointAges:
-    """Checkpoint ages as tracked by the writing process, independent of wall clock changes.
+    """A tracker of checkpoint ages that is not affected by changes to the wall clock.
 
-    Its own checkpoints use the monotonic clock. Earlier ones add the gaps between their timestamps, ignoring
-    gaps above the age limit, which indicate downtime or a clock change. record() is thread-safe, ages() is not.
+    Checkpoints written by this process are timed with the monotonic clock. For earlier checkpoints, the gaps
+    between timestamps are added up, ignoring gaps above the age limit. record() is thread-safe, but ages() is
+    not.
     """
 
     def __init__(self, clock: Clock) -> None:

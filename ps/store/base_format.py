@@ -51,7 +51,7 @@ _MAX_WIDTH = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class BaseFileSection:
-    """The location in a base file of one table's rows for the buckets [first_bucket, end_bucket)."""
+    """The location in a base snapshot file of one table's rows for the buckets [first_bucket, end_bucket)."""
 
     first_bucket: int
     end_bucket: int
@@ -63,7 +63,7 @@ class BaseFileSection:
 
 @dataclass(frozen=True, slots=True)
 class BaseTable:
-    """One table in a base file: its row shape, and its sections in bucket order."""
+    """One table in a base snapshot file: its row shape, and its sections in bucket order."""
 
     width: int
     state_width: int
@@ -84,7 +84,7 @@ class BaseTable:
 
 @dataclass(frozen=True, slots=True)
 class Footer:
-    """The table of contents of a base file. header_checksum covers the padding, but header_bytes does not."""
+    """The table of contents of a base snapshot file."""
 
     model: str
     shard: int
@@ -120,9 +120,11 @@ def section_bytes(rows: int, width: int, state_width: int) -> int:
 
 
 def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) -> list[int]:
-    """Split a power-of-two range of buckets into sections, and return each section's end bucket.
+    """Split a range of hash buckets into sections of a snapshot file, and return each section's end bucket.
 
-    The range is halved until a section is expected to fit SECTION_BYTES or is a single bucket.
+    The range, whose size is a power of two, is halved until a section fits SECTION_BYTES or is a single
+    bucket.
+
     rows: The expected row count of each bucket, float64[1024].
     """
     expected_bytes = float(rows[first_bucket:end_bucket].sum()) * row_bytes
@@ -136,7 +138,7 @@ def section_ends(rows: F64, row_bytes: int, first_bucket: int, end_bucket: int) 
 
 
 def prelude() -> bytes:
-    """Return the bytes with which every base file of this format version begins."""
+    """Return the bytes with which every base snapshot file of this format version begins."""
     return _prelude(VERSION)
 
 
@@ -146,7 +148,7 @@ def _prelude(version: int) -> bytes:
 
 
 def check_prelude(name: str, found: bytes) -> None:
-    """Raise CorruptFileError for an invalid prelude, or ForeignFileError for another format version."""
+    """Check a snapshot file's first bytes. Raises CorruptFileError, or ForeignFileError for another version."""
     if found == prelude():
         return
     if len(found) == PRELUDE_BYTES:
@@ -157,7 +159,7 @@ def check_prelude(name: str, found: bytes) -> None:
 
 
 def encode_footer(footer: Footer) -> bytes:
-    """Serialize the footer and trailer that end a base file."""
+    """Serialize the footer and trailer that end a base snapshot file."""
     packed = msgpack.packb(
         [
             footer.model,
@@ -195,7 +197,7 @@ def footer_bytes(name: str, trailer: bytes, file_bytes: int) -> int:
 
 
 def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> Footer:
-    """Verify and parse a base file's footer.
+    """Verify and parse a base snapshot file's footer.
 
     Raises CorruptFileError if it is corrupt, invalid, or does not match the file size.
     """

@@ -56,7 +56,7 @@ _TAIL_BYTES = 64 << 10
 
 
 class LoadedSection(NamedTuple):
-    """A section in memory: its raw bytes, and its rows as writable views of those bytes."""
+    """A loaded section of a snapshot file: its raw bytes, and its rows as writable views of those bytes."""
 
     table: str
     section: BaseFileSection
@@ -98,7 +98,7 @@ class BaseReader:
 
     @cached_property
     def header(self) -> Block:
-        """The base block without its rows."""
+        """The snapshot's header, which holds all of the shard's state except the table rows."""
         size = self._footer.header_bytes
         raw = np.empty(base_format.padded(size), dtype=np.uint8)
         self._read_checked(self._footer.header_offset, raw, self._footer.header_checksum, "header")
@@ -108,7 +108,7 @@ class BaseReader:
             raise CorruptFileError(self.name, f"header: {error}") from error
         found = (header.base, header.model, header.shard, header.cursor)
         if found != (True, self.model, self._footer.shard, self._footer.cursor):
-            raise CorruptFileError(self.name, f"header and footer disagree: {found}")
+            raise CorruptFileError(self.name, f"the snapshot's header and footer disagree: {found}")
         return header
 
     def sections(
@@ -150,7 +150,7 @@ class BaseReader:
         end_bucket: int = BUCKETS,
         tables: Collection[str] | None = None,
     ) -> Iterator[tuple[str, TableDelta]]:
-        """Yield (table, rows) for exactly this bucket range, one section at a time. See sections()."""
+        """Yield (table name, rows) for the rows in a range of hash buckets, one file section at a time."""
         for loaded in self.sections(first_bucket, end_bucket, tables):
             section, rows = loaded.section, loaded.rows
             if section.first_bucket < first_bucket or section.end_bucket > end_bucket:

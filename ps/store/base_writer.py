@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class BaseWriter:
-    """A context manager that writes a base file, with tables in name order and sections in bucket order.
+    """A context manager that writes a base snapshot file, ordered by table name and then by hash bucket.
 
     The file appears only if finish() is called and the context exits without an error. Writes may raise
     StoreUnavailableError.
@@ -73,7 +73,7 @@ class BaseWriter:
         self._footer.tables[name] = BaseTable(width, state_width)
 
     def write_section(self, end_bucket: int, *pieces: TableDelta) -> None:
-        """Write a section from pieces of rows, covering the buckets after the last section up to end_bucket."""
+        """Write the current table's next section, with the rows of the hash buckets up to end_bucket."""
         shape = self._footer.tables[self._table]
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes
@@ -92,7 +92,7 @@ class BaseWriter:
         self._add(end_bucket, rows, begin, checksum.digest())
 
     def copy_section(self, end_bucket: int, loaded: LoadedSection) -> None:
-        """Copy a section from another base file."""
+        """Copy a section from another base snapshot file."""
         begin = self.written_bytes
         self._write(loaded.raw.data)
         self._add(end_bucket, loaded.section.rows, begin, loaded.section.checksum)
@@ -149,5 +149,4 @@ class BaseWriter:
 
 
 def _raw(array: npt.NDArray[Any]) -> memoryview:
-    """Return the array's bytes, copying only if it is not contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data

@@ -46,9 +46,8 @@ _READERS = 16
 class CheckpointInfo:
     """A summary of one checkpoint.
 
-    rows: The total over all tables. bytes_to_read: The size of its bases and blocks.
-    pinned_by: The names of the snapshots that keep it. missing_files: The number of its files that are
-        missing.
+    rows: The total over all tables. bytes_to_read: The total size of its files.
+    pinned_by: The named snapshots that keep it. missing_files: The number of its files that are missing.
     """
 
     at: Cursor
@@ -127,7 +126,7 @@ class CheckpointCatalog:
             raise self._no_checkpoint(at.epoch) from error
 
     def read_epoch(self, epoch: int) -> Manifest:
-        """Read an epoch's checkpoint from the newest generation that has it.
+        """Read the checkpoint with this epoch number. If there are several, read the newest.
 
         Raises CorruptFileError, ForeignFileError, or NoCheckpointError with the nearest epochs.
         """
@@ -345,7 +344,7 @@ def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:
 def _reach(
     inventory: Inventory, previous: tuple[ShardChain, int, int] | None, chain: ShardChain
 ) -> tuple[ShardChain, int, int]:
-    """Return the chain, the total size of its existing files, and the number of missing files."""
+    """Return a shard's list of checkpoint files, the total size of those that exist, and the number missing."""
     added = None if previous is None else blocks_added(previous[0], chain)
     if previous is None or added is None:
         base = (0 if chain.base is None else inventory.bases.get((chain.shard, chain.base)),)

@@ -1,4 +1,4 @@
-"""Find the fids that changed between two checkpoints, by shard."""
+"""Find the feature IDs that changed between two checkpoints, by shard."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def changed_between(
     later: Manifest,
     shards: int,
 ) -> FidsByShard | None:
-    """Return the fids that the blocks between two checkpoints changed or removed.
+    """Return the feature IDs that the blocks between two checkpoints changed or removed.
 
     Returns None if some blocks were pruned, or the model was resharded. Raises StoreUnavailableError.
     manifests: All known manifests in any order, from which the order of the blocks is derived.
@@ -45,9 +45,10 @@ def changed_between(
 
 
 def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> dict[str, U64]:
-    """Return the sorted fids that these blocks changed or removed, by table. Raises as read_block does.
+    """Return the sorted feature IDs that these blocks changed or removed, by table. Raises as read_block
+    does.
 
-    Peak memory is one block plus twice the fids of one table.
+    Peak memory is one block plus twice the IDs of one table.
     """
     found: dict[str, U64] = {}
     for shard, at in blocks:
@@ -58,7 +59,7 @@ def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> di
 
 
 def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard:
-    """Return every fid that has a row in `present` or `restored`, grouped by the shards of `restored`."""
+    """Return every feature ID that has a row in `present` or `restored`, grouped by the shards of `restored`."""
     found: dict[str, list[U64]] = {}
     for shard in (*present, *restored):
         for table in shard.spec.tables:
@@ -71,7 +72,7 @@ def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard
 def _path(
     manifests: Iterable[Manifest], earlier: Manifest, later: Manifest
 ) -> list[tuple[int, Cursor]] | None:
-    """Return the (shard, cursor) of each block from `earlier` to `later`, or None if any is unknown."""
+    """Return the (shard, cursor) of each block between two checkpoints, or None if any is unknown."""
     if len(earlier.shards) != len(later.shards):
         return None
     before: dict[tuple[int, Cursor], Cursor] = {}

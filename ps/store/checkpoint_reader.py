@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 
 
 class ChainReader:
-    """A reader of one shard's chain, which is its base snapshot followed by its blocks.
+    """A reader of one shard's checkpoint files: a base snapshot followed by incremental blocks.
 
-    models: The known model fingerprints by generation, which each file is checked against and added to. A job
-        changes only between generations, so a mismatch means that the file came from another store.
+    models: The expected model fingerprint of each generation. It is checked and updated as files are read.
     Raises CorruptFileError for a mismatched or out-of-order file, and the errors of BaseReader and
     read_block.
     """
@@ -42,11 +41,11 @@ class ChainReader:
             self._check_model(self.base.name, chain.base, self.base.model)
 
     def blocks(self) -> Iterator[Block]:
-        """Yield the chain's blocks, reading and verifying each on demand."""
+        """Yield the shard's incremental blocks in order, reading and verifying each on demand."""
         return (block for block, _ in self.sized_blocks())
 
     def sized_blocks(self) -> Iterator[tuple[Block, int]]:
-        """Yield the chain's blocks with their file sizes in bytes."""
+        """Yield the shard's incremental blocks with their file sizes in bytes."""
         cursor = self.chain.base
         for at in self.chain.blocks:
             block, size_bytes = read_block_sized(self._location, self.chain.shard, at)
@@ -82,7 +81,7 @@ class ChainReader:
         return self.block_bytes() + (0 if self.base is None else self.base.size_bytes)
 
     def header(self) -> Block | None:
-        """Read all blocks and return the header at the chain's end, or None if the chain is empty."""
+        """Read all of the shard's files and return their merged header, or None if there are no files."""
         header = None if self.base is None else self.base.header
         for block in self.blocks():
             header = fold_onto_base(header, block)
@@ -114,20 +113,20 @@ class CheckpointReader:
         return sum(chain.size_bytes() for chain, _ in self.chains)
 
     def header(self, shard: int) -> Block | None:
-        """Return a shard's header, or None if the shard had sealed nothing."""
+        """Return a shard's state except its table rows, or None if the shard had saved nothing."""
         if shard not in self._headers:
             self._headers[shard] = self.chains[shard][0].header()
         return self._headers[shard]
 
     def dense(self) -> dict[str, DenseDelta]:
-        """Return the whole dense variables of all shards by name."""
+        """Return all dense variables by name, reassembling those that are split across shards."""
         headers = filter(None, map(self.header, range(len(self.chains))))
         return join_deltas({key: one for header in headers for key, one in header.dense.items()})
 
     def rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None
     ) -> dict[str, TableDelta]:
-        """Return each table's rows in a bucket range, sorted by fid."""
+        """Return each table's rows in a bucket range, sorted by feature ID."""
         wanted = BucketRange(first_bucket, end_bucket)
         parts: dict[str, list[TableDelta]] = {}
         for shard, (chain, own) in enumerate(self.chains):

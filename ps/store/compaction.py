@@ -23,11 +23,12 @@ def compact(
     memory_bytes: int,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> int:
-    """Write a base snapshot at a chain's cursor. Return its size, or 0 if the chain has no blocks.
+    """Merge a shard's checkpoint files into a new base snapshot. Return its size, or 0 if none was needed.
 
     The file appears atomically, and nothing else is written or deleted. Raises the errors of ChainReader,
-    ShapeError if a table changed shape, and SpecError for an empty chain.
-    memory_bytes: The budget for the blocks' changes (ps.store.rebase).
+    ShapeError if a table changed shape, and SpecError if the shard has no files.
+
+    memory_bytes: The memory budget for the changed rows (ps.store.rebase).
     on_progress: Called with the bytes written so far and the estimated total.
     """
     if not chain.blocks:
@@ -57,5 +58,7 @@ def compact(
 def _only_header(sources: Sequence[RebaseSource]) -> Block:
     header = sources[0].header
     if header is None:
-        raise SpecError("the chain is empty")  # compact() has ruled this out
+        raise SpecError(
+            "the shard has no checkpoint files to compact"
+        )  # compact() has ruled this out
     return header

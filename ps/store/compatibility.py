@@ -76,9 +76,9 @@ def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[st
 def names_dropped(
     stored: ModelDescription, reset: Collection[str], kept: Collection[int]
 ) -> frozenset[str]:
-    """Return the slots (TABLE.SLOT) of the name tables that a job discards.
+    """Return the slots (TABLE.SLOT) whose stored original ID strings a job discards when it resumes.
 
-    reset: The result of rows_reset(). kept: The slots whose names the job keeps.
+    reset: The result of rows_reset(). kept: The slots whose strings the job keeps.
     """
     names = name_tables_in(stored.tables)
     rows = {

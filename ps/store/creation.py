@@ -41,7 +41,7 @@ class _PutResult(Enum):
 
 
 class ExclusiveCreation:
-    """A thread-safe creator of exclusive files on one remote store. `wait` is the sleep function."""
+    """A thread-safe helper that creates a file on a remote store only if the file does not exist yet."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class ExclusiveCreation:
         return self._holds(name, path, data)
 
     def _is_condition_heeded(self, name: str, path: str, data: bytes) -> bool:
-        """Write the file repeatedly, and return whether the store rejects it because it exists."""
+        """Return whether the store supports conditional writes, tested by writing the same file repeatedly."""
         before = None
         for _ in range(_MOST_ATTEMPTS):
             respond = self._put_if_new(name, path, data)

@@ -1,11 +1,10 @@
 """Adapt a checkpoint's dense variables to a job whose features were added, removed or reordered.
 
-An axis of a dense variable may have named parts, such as one per input feature of a first layer. Each part's
-weights and optimizer state move to its new position, and removed parts are dropped.
+An axis of a dense variable may consist of named parts, such as one per input feature of a first layer. Each
+part's weights and optimizer state move to its new position, and removed parts are dropped.
 
-A new part for an embedding gets the usual initialization, since new embeddings are near zero. From zero it
-would learn slowly: a decisive feature added to a DCN-v2 with AdaGrad took 60 batches to help. A new part for
-a numeric input starts at zero, because inputs may be large and the weights learn from the first example.
+Weights for a new embedding feature get the usual initialization, because they would learn slowly from zero.
+Weights for a new numeric feature start at zero, because its values may be large.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class PartNames:
-    """A mapping from the job's parts to the stored parts, which accounts for renamed and reset features."""
+    """A mapping from the per-feature parts of a job's dense variables to their names in a checkpoint."""
 
     def __init__(
         self, stored: Features | None, job: Features | None, reset: Collection[str]
@@ -41,11 +40,11 @@ class PartNames:
         self._numbers = frozenset(one.name for one in job or () if one.slot is None)
 
     def is_number(self, part: str) -> bool:
-        """Return whether a part reads a numeric input rather than an embedding."""
+        """Return whether a part of a dense variable belongs to a numeric input rather than an embedding."""
         return part.rpartition("\t")[2] in self._numbers
 
     def before(self, part: str) -> str | None:
-        """Return a part's name in the store, or None if its feature is reset."""
+        """Return the stored name of a part of a dense variable, or None if its feature is reset."""
         made, tab, feature = part.rpartition("\t")
         if feature in self._reset:
             return None
@@ -124,7 +123,7 @@ class DenseFit:
 
 
 def can_fit(stored: DenseDescription, job: DenseDescription, names: PartNames) -> bool:
-    """Return whether a stored variable can be adapted: it must share parts, all of unchanged size."""
+    """Return whether a stored dense variable can be adapted to the job's current features."""
     return _axes(stored, job, names) is not None
 
 
@@ -152,7 +151,7 @@ def _axes(
 
 
 def _matched(stored: Parts, job: Parts, names: PartNames) -> _Axis | None:
-    """Return the indexes of the shared parts, or None if there are none or one has changed size."""
+    """Return the new and old indexes of the features in both layouts, or None if incompatible."""
     before = {name: (begin, extent) for name, begin, extent in _with_begins(stored)}
     into, out_of = [], []
     for name, begin, extent in _with_begins(job):
@@ -177,7 +176,6 @@ def _with_begins(parts: Parts) -> Iterator[tuple[str, int, int]]:
 
 
 def _is_whole(extent_before: int, extent: int, axis: _Axis) -> bool:
-    """Return whether an axis is unchanged."""
     every = np.arange(extent)
     return extent_before == extent and all(np.array_equal(side, every) for side in axis)
 

@@ -26,7 +26,7 @@ _TTL = re.compile(r"\bkept (\d+) s\b")
 class TableDescription:
     """The stored description of a table's rows.
 
-    optimizer: Its name, or MergeRule.stored_as. initializer, slots: Settings as text. Those of slots may change.
+    optimizer: The name of the optimizer or merge rule. initializer, slots: Their settings as text.
     """
 
     width: int
@@ -40,7 +40,7 @@ class TableDescription:
 class DenseDescription:
     """The stored description of a dense variable. state_size is in floats. See DenseSpec for `parts`.
 
-    sliced: Whether each shard holds a slice, if there are several (ps.dense_slices). Never set up to 499ec90.
+    sliced: Whether the variable is split across shards (ps.dense_slices).
     """
 
     shape: tuple[int, ...]
@@ -65,7 +65,7 @@ class ModelDescription:
 
     @property
     def state_tables(self) -> set[str]:
-        """The state tables. Their names start with "@", and no feature has its embeddings in them."""
+        """The names of the tables that hold state, such as counters, rather than embeddings."""
         embeddings = {one.table for one in self.features or ()}
         return {name for name in self.tables if name.startswith("@") and name not in embeddings}
 

@@ -108,7 +108,7 @@ def diff_checkpoints(
 
 
 def _compared(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None) -> TableDiff:
-    """Add the differences between two fid-sorted sets of rows to a table's running totals."""
+    """Add the differences between two sorted sets of rows to a table's running totals."""
     old = _or_none(old, new)
     new = _or_none(new, old)
     both, at_old, at_new = np.intersect1d(

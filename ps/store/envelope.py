@@ -48,7 +48,7 @@ def open_record(kind: FileKind, data: bytes, name: str) -> object:
     Raises only CorruptFileError for invalid bytes or another kind, or ForeignFileError for another version.
     """
     if len(data) < _PRELUDE.size + _CHECKSUM_BYTES:
-        raise CorruptFileError(name, f"is too short for a record ({len(data)} bytes)")
+        raise CorruptFileError(name, f"the file is too short for a record ({len(data)} bytes)")
     magic, version, found_kind, payload_bytes = _PRELUDE.unpack_from(data)
     if magic != MAGIC:
         raise CorruptFileError(name, f"begins with {magic!r}, expected {MAGIC!r}")

@@ -26,7 +26,7 @@ class Fields:
         self.length = len(found)
 
     def malformed(self, how: str) -> CorruptFileError:
-        """Build an error about this list. `how` is a predicate such as "has no shards"."""
+        """Build a CorruptFileError about this list. `how` describes the problem, such as "has no shards"."""
         return CorruptFileError(self._name, f"{self._what} {how}")
 
     def text(self) -> str:
@@ -59,7 +59,6 @@ class Fields:
         return found
 
     def optional_integer(self) -> int | None:
-        """Read a non-negative integer or null."""
         found = self._next()
         return None if found is None else Fields(self._name, [found], self._what).integer()
 
@@ -68,7 +67,6 @@ class Fields:
         return self.integer(least=_LEAST)
 
     def optional_time_us(self) -> int | None:
-        """Read a time or null."""
         found = self._next()
         if found is None:
             return None

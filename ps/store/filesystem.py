@@ -55,8 +55,7 @@ _SAID = 400
 
 
 class BoundedFilesystem:
-    """An fsspec filesystem whose operations run through call(), with a timeout. Raises SpecError for a bad
-    URL.
+    """An fsspec filesystem whose operations have a timeout. Raises SpecError for an invalid URL.
 
     url: The redacted URL. in_memory: Whether it is memory://. has_atomic_put: Whether pipe_file() is atomic.
     condition: The pipe_file() arguments that prevent overwriting, if the client has any.
@@ -196,7 +195,7 @@ class BoundedFilesystem:
         error: Exception,
         usual: str = "check that the store exists, is reachable and accepts these credentials",
     ) -> StoreUnavailableError:
-        """Build the error for a failed operation. `usual` is the advice if there is none for its code."""
+        """Build the error for a failed operation. `usual` is the default advice for unknown error codes."""
         code = error_code(error)
         return StoreUnavailableError(
             f"{self.url}/{name} could not be {what}: {code or type(error).__name__}: {self._said(error)}; "

@@ -38,7 +38,7 @@ _WIDE_GROUP = 3
 
 
 def occurrences(state: FilterDelta, fid: int) -> int:
-    """Estimate a fid's occurrences in this period and the previous one. The estimate may be high."""
+    """Estimate a feature ID's recent occurrences from a saved admission filter."""
     mixed = int(mix64(np.array([fid ^ _APART], dtype=np.uint64))[0])
     line = mixed & _LOW_32 & (state.total_lines - 1)
     at = int(np.searchsorted(state.lines, line))
@@ -174,14 +174,14 @@ def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
 
 
 def readable_state(manifest: Manifest) -> list[str]:
-    """Return the state tables that inspection and export show: names and counters."""
+    """Return the state tables that inspection and export show: original ID strings and counters."""
     return [*name_tables_in(manifest.description.tables), *counter_tables(manifest)]
 
 
 def _with_state(
     manifest: Manifest, rows: list[InspectedRow], tables: Mapping[str, TableDelta]
 ) -> list[InspectedRow]:
-    """Add the name and the counters of each ID. `tables` has the state of the same buckets."""
+    """Add each feature ID's original string and counters, read from `tables`, to the inspected rows."""
     names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
     now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features
@@ -239,7 +239,7 @@ def _row(
     rows: TableDelta | None,
     place: int | None,
 ) -> InspectedRow:
-    """Describe a fid's row at index `place` of `rows`, or an absent row if `place` is None."""
+    """Describe a feature ID's row at index `place` of `rows`, or an absent row if `place` is None."""
     slot = fid >> _SLOT_BITS
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
@@ -277,7 +277,7 @@ def _row(
 
 
 def _initial_weights(described: TableDescription, slot: int) -> list[float]:
-    """Return the weights that a pull gives a fid without a row, or [] if they would be random."""
+    """Return the weights that a pull gives a feature ID without a row, or [] if they would be random."""
     reads_zero = described.initializer == "zeros" or (
         _ADMITS_ALL not in described.slots.get(slot, _ADMITS_ALL)
     )

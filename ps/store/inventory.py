@@ -38,12 +38,10 @@ class Inventory:
     fencing_tokens: tuple[int, ...] = ()
 
     def oldest_first(self) -> list[Manifest]:
-        """Return the readable manifests, oldest first."""
         return [self.manifests[at] for at in reversed(newest_first(self.manifests))]
 
     @property
     def newest(self) -> Manifest | None:
-        """The newest readable manifest."""
         return max(
             self.manifests.values(), key=lambda manifest: age_order(manifest.at), default=None
         )
@@ -64,8 +62,8 @@ class Inventory:
     def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
         """Return a manifest for the same checkpoint that uses only intact files, or None if impossible.
 
-        A base snapshot can replace everything before its cursor. A damaged base can be replaced by the base
-        and blocks that it was compacted from, as far back as those are kept.
+        A base snapshot can replace all earlier files. A damaged base snapshot can be replaced by the files
+        that it was compacted from, if they still exist.
         """
         chains = [self._intact(chain, manifest, damaged) for chain in manifest.shards]
         found = [chain for chain in chains if chain is not None]
@@ -122,7 +120,7 @@ class Inventory:
 def age_order(at: Cursor) -> tuple[int, int]:
     """Return the sort key of a checkpoint: its generation, then its epoch.
 
-    A late commit by a fenced writer therefore counts as older than anything its successor committed.
+    A late checkpoint from a replaced writer therefore sorts before all checkpoints of the new writer.
     """
     return at.generation, at.epoch
 
@@ -133,7 +131,7 @@ def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
 
 
 def names_of(manifest: Manifest) -> list[str]:
-    """Return the names of all files that a manifest references: each shard's base, then its blocks."""
+    """Return the names of all base snapshot and block files that a manifest references."""
     names = []
     for chain in manifest.shards:
         if chain.base is not None:
@@ -143,10 +141,7 @@ def names_of(manifest: Manifest) -> list[str]:
 
 
 def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor, ...] | None:
-    """Return the blocks by which a chain extends the previous one, or None if it is no extension.
-
-    Each checkpoint usually extends its predecessor, so this makes a scan of thousands of checkpoints linear.
-    """
+    """Return the blocks that a shard's file list adds to `previous`, or None if it does not extend that list."""
     if previous is None or previous.base != chain.base:
         return None
     before = len(previous.blocks)
@@ -154,9 +149,9 @@ def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor
 
 
 class ReachableFiles:
-    """The set of block and base files that some checkpoints need, and the total size of those that exist.
+    """The set of files that the added checkpoints need, and the total size of those that exist.
 
-    Add checkpoints newest first. Most then add nothing, which is detected without checking each file.
+    Adding checkpoints from newest to oldest is fastest.
     """
 
     def __init__(self, inventory: Inventory) -> None:
@@ -168,11 +163,11 @@ class ReachableFiles:
         self._last_chains: dict[int, ShardChain] = {}
 
     def added(self, manifest: Manifest) -> int:
-        """Return the number of bytes that a checkpoint would add."""
+        """Return the size in bytes of the checkpoint's files that are not in this set yet."""
         return sum(self._new(chain)[2] for chain in manifest.shards)
 
     def add(self, chains: Iterable[ShardChain]) -> None:
-        """Add a checkpoint's chains."""
+        """Add the files of a checkpoint's shards to this set."""
         for chain in chains:
             blocks, bases, size = self._new(chain)
             self.blocks |= blocks
@@ -185,7 +180,7 @@ class ReachableFiles:
     def _new(
         self, chain: ShardChain
     ) -> tuple[set[tuple[int, Cursor]], set[tuple[int, Cursor]], int]:
-        """Return the blocks, bases and bytes that a chain would add."""
+        """Return a shard's block files and base snapshots that are not in this set yet, and their total size."""
         shard = chain.shard
         last = self._last_chains.get(shard)
         if last is not None and blocks_added(chain, last) is not None:

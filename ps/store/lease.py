@@ -116,7 +116,6 @@ def _next_lease(
     lock: _StoreLock | None,
     lock_state: LockState,
 ) -> Lease:
-    """Run steps 3 to 5 of acquire_lease(). The returned lease takes ownership of the lock."""
     for _ in range(_ATTEMPTS):
         newest, record = newest_lease(location)  # 3
         is_ours = record is not None and record.holder.nonce == holder.nonce
@@ -173,7 +172,7 @@ class Lease:
 
     @property
     def fencing_token(self) -> int:
-        """The generation of the blocks and manifests that this writer writes."""
+        """The lease's fencing token, which labels all blocks and manifests that this writer writes."""
         return self._record.fencing_token
 
     def check(self) -> None:
@@ -238,7 +237,7 @@ class Lease:
                 self._lock.release()
 
     def advance(self) -> int:
-        """Take and return the very next fencing token, which proves that no other holder came in between.
+        """Increment the lease's fencing token, and return the new token.
 
         Raises FencedError if another process has taken the lease. After StoreUnavailableError, the lease is
         still held under the old or the new token.
@@ -264,9 +263,9 @@ class Lease:
 
 
 class StoreLease(Lease):
-    """A thread-safe lease that a job holds for its process's lifetime, across any number of fencing tokens.
+    """A thread-safe lease on a checkpoint store, which a job holds for as long as its process runs.
 
-    Writes use the newest token. A concurrent check sees the lease either before or after advance().
+    advance() increments its fencing token, and writes use the newest token.
     """
 
     def __init__(
@@ -298,7 +297,6 @@ class StoreLease(Lease):
 
     @property
     def fencing_token(self) -> int:
-        """The current fencing token."""
         return self._newest.fencing_token
 
     @property
@@ -368,10 +366,7 @@ class _StoreLock:
 
 
 def _is_held_by_the_same_job(location: Location, holder: LeaseHolder) -> bool:
-    """Return whether a process of the same job holds the newest lease. Raises StoreUnavailableError.
-
-    That process may be on a lost node. Its replacement need not wait for the lease to expire.
-    """
+    """Return whether a process of the same job holds the newest lease. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     return record is not None and record.holder.who == holder.who
 

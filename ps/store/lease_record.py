@@ -1,4 +1,4 @@
-"""Lease records, which state who holds a store's lease, under which fencing token, and until when.
+"""Lease records, which state which process may write to a store, under which fencing token, and until when.
 
 Each is a file claims/gTOKEN.claim (ps.store.names). Only the record with the highest token can be valid.
 Reading records needs no lease.
@@ -105,10 +105,10 @@ class LeaseRecord:
     released: bool = False
 
     def is_in_force(self, now_us: int, *, lock: LockState = "unknown") -> bool:
-        """Return whether the holder may still write. A process that is known to be dead may not.
+        """Return whether the lease is still valid, so that its holder may write.
 
-        On the same kernel, the lock decides regardless of the record's age, because a full disk or a pause
-        prevents renewals but not later writes. Otherwise the lease ends when it expires.
+        A released lease or a dead holder makes it invalid. On the same machine, the store's file lock
+        decides, even if renewals have stopped. Otherwise the lease is valid until it expires.
         """
         if self.released:
             return False
@@ -138,9 +138,9 @@ def lease_in_force(location: Location, now_us: int) -> LeaseRecord | None:
 
 
 def newest_lease(location: Location) -> tuple[int, LeaseRecord | None]:
-    """Return the highest fencing token, or 0, and its record. Raises StoreUnavailableError.
+    """Return the highest fencing token, or 0, and its lease record, or None if that is corrupt.
 
-    A corrupt record is returned as None. It is not valid, and the next holder fences its writer.
+    Raises StoreUnavailableError.
     """
     fencing_token = max(fencing_tokens(location), default=0)
     return fencing_token, read_lease(location, fencing_token) if fencing_token else None

@@ -76,7 +76,6 @@ class LocalLocation(Location):
             return _read_up_to(fd, min(size, max(0, os.fstat(fd).st_size - offset)))
 
     def read_into(self, name: str, offset: int, buffer: memoryview) -> int:
-        """Read from `offset` directly into the buffer, and return the number of bytes read."""
         with self._translated_errors(name, "read"), self._opened(name) as fd:
             done = 0
             while done < len(buffer):
@@ -229,7 +228,7 @@ class LocalLocation(Location):
 
 
 class _CallersError(Exception):
-    """A wrapper that carries a caller's OSError past the error translation."""
+    """A wrapper for an OSError from the caller's code, which must not be reported as a store error."""
 
 
 class _Descriptor:
@@ -257,11 +256,7 @@ class _Descriptor:
                 self._send()
 
     def _send(self) -> None:
-        """Start writeback of the data so far, so that sync() waits only for the last part.
-
-        On this advice, Linux writes dirty pages back and keeps them. See compact_vs_copy in
-        benchmarks.snapshot.
-        """
+        """Ask Linux to start writing the data so far to disk, so that sync() waits only for the last part."""
         if hasattr(os, "posix_fadvise"):
             size = self._written_bytes - self._sent_bytes
             os.posix_fadvise(self._fd, self._sent_bytes, size, os.POSIX_FADV_DONTNEED)
@@ -272,7 +267,7 @@ class _Descriptor:
 
 
 class _TranslatingWriter:
-    """A writer that translates its own errors, so that they are not mistaken for the caller's."""
+    """A file writer that converts its own OSErrors to StoreUnavailableError."""
 
     def __init__(self, full_name: str, out: _Descriptor) -> None:
         self._full_name = full_name

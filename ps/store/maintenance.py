@@ -103,7 +103,8 @@ PAUSE_TIMEOUT_S = 300.0
 class MaintenancePolicy:
     """The settings for background compaction and pruning.
 
-    compact_least_bytes: The minimum size of blocks for compacting by share. prune_checkpoints: The interval.
+    compact_least_bytes: The minimum total size of incremental blocks that triggers a compaction by size.
+    prune_checkpoints: The number of checkpoints between two prunings.
     in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
     retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
     """
@@ -118,10 +119,11 @@ class MaintenancePolicy:
 
 
 class Maintenance:
-    """A background thread that compacts and prunes a store when due. Other threads can also trigger either.
+    """A background thread that compacts a checkpoint store and deletes old checkpoints.
 
     Failures are retried with exponential backoff, and each kind is logged once.
-    stored: The store's usage. compacting: Whether bases are being written.
+
+    stored: The store's usage. compacting: Whether base snapshots are being written.
     restored: A checkpoint to keep until the writer commits. writing_since: This process's first generation.
     """
 
@@ -298,11 +300,11 @@ class Maintenance:
         self._report_kept()
 
     def _compact(self) -> None:
-        """Replace long chains with new base snapshots.
+        """Merge each shard's incremental blocks into a new base snapshot.
 
-        1. Take the chains of the newest checkpoint.
-        2. Write one base per shard, atomically.
-        3. Start future manifests from the new bases. Existing manifests do not change.
+        1. Take the file lists of the newest checkpoint.
+        2. Write one base snapshot per shard, atomically.
+        3. Start future manifests from the new snapshots. Existing manifests do not change.
         """
         chains = [chain for chain in self._writer.chains if chain.blocks]  # 1
         memory_bytes = self._policy.compact_after.memory_bytes
@@ -351,7 +353,7 @@ class Maintenance:
             self._on_kept(oldest(self._catalog.positions()))
 
     def _report_of_doubt(self, doubtful: int) -> None:
-        """Warn once that checkpoint ages are uncertain, and again only after they were certain."""
+        """Warn if old checkpoints are kept because their age is uncertain, unless this was already logged."""
         if doubtful and not self._is_doubt_reported:
             logger.warning(
                 "store %s: keeping %d checkpoint(s) that appear older than store.keep.age, because the "

@@ -37,9 +37,9 @@ _MOST_BLOCKS = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class ShardChain:
-    """The files from which one shard is restored: a base snapshot, then blocks in order.
+    """The files from which one shard is restored: a base snapshot, then incremental blocks in order.
 
-    base: The base's cursor, or None to start from an empty shard. positions: The shard's, once restored.
+    base: The snapshot's cursor, or None to start empty. positions: The shard's stream offsets once restored.
     """
 
     shard: int
@@ -49,7 +49,7 @@ class ShardChain:
 
     @property
     def cursor(self) -> Cursor:
-        """The shard's cursor once restored, or (0, 0) if the chain is empty."""
+        """The shard's sync epoch and generation once restored, or (0, 0) if it has no files."""
         if self.blocks:
             return self.blocks[-1]
         return self.base or Cursor(0, 0)
@@ -88,7 +88,9 @@ class Manifest:
 
     @property
     def holds_model(self) -> bool:
-        """Whether anything had been trained. A job also writes checkpoints before its first example."""
+        """Whether the checkpoint holds a trained model. A job also writes checkpoints before its first
+        example.
+        """
         return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
 
     def check_aligned(self) -> None:
@@ -205,7 +207,7 @@ def _description_fields(description: ModelDescription) -> list[object]:
 
 
 def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
-    """Add the last field only for sliced variables, so that earlier releases reject just those checkpoints."""
+    """Serialize a dense variable's description. `sliced` is omitted if False, for older releases."""
     fields = [name, list(variable.shape), variable.state_size, variable.optimizer, variable.parts]
     return [*fields, True] if variable.sliced else [*fields]
 

@@ -1,7 +1,6 @@
-"""Migrate the tables of releases up to 499ec90, whose rows had no event orders (ps.event_order).
+"""Migrate the state tables of releases up to 499ec90, whose rows had no event sort keys (ps.event_order).
 
-Orders are the last words of a row, and 0 places an event at the start of its tick. Padding a row with zeros therefore keeps
-its contents and their order.
+Sort keys are the last words of a row, and 0 is a valid key, so the migration pads each row with zeros.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Stream chains into one new base snapshot in bounded memory, for compaction or resharding.
+"""Merge checkpoint files into one new base snapshot in bounded memory, for compaction or resharding.
 
-The blocks' changes are first collected by fid (ps.block.merge), and then applied to each section of the old
-bases in turn. A section that grows too large is split by bucket. If the changes do not fit in memory, the
-blocks are read in several passes, but the base is still written once, sequentially.
+The incremental blocks' changes are first collected by feature ID (ps.block.merge), and then applied to each
+section of the old snapshots in turn. A section that grows too large is split by hash bucket. If the changes
+do not fit in memory, the blocks are read in several passes, but the snapshot is still written once,
+sequentially.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _SLOTS_PER_ENTRY = 4
 
 
 class Overlay:
-    """A set of changes that is applied to base rows, one bucket range at a time."""
+    """A set of changes that is applied to a base snapshot's rows, one range of hash buckets at a time."""
 
     def __init__(self, changes: ChangeSet) -> None:
         self._changes = changes
@@ -46,11 +47,11 @@ class Overlay:
         self._index = new_index(_SLOTS_PER_ENTRY)
 
     def changed(self, buckets: BucketRange) -> int:
-        """Return the number of changed fids in a bucket range."""
+        """Return the number of changed feature IDs in a bucket range."""
         return int(self._starts[buckets.end] - self._starts[buckets.first])
 
     def onto(self, rows: TableDelta, buckets: BucketRange) -> tuple[TableDelta, TableDelta]:
-        """Apply the changes to the base rows of those buckets, in place; `rows` must be writable.
+        """Apply the changes in these hash buckets to a base snapshot's rows, modifying `rows` in place.
 
         Returns the rows that remain, and the new rows to append, which the next call overwrites.
         """
@@ -89,7 +90,7 @@ Shapes = dict[str, tuple[int, int]]
 
 @dataclass(slots=True)
 class RebaseSource:
-    """A chain, and the buckets [first_bucket, end_bucket) to copy from it. `header` is set once read."""
+    """An old shard's checkpoint files, and the hash buckets [first_bucket, end_bucket) to copy from them."""
 
     chain: ChainReader
     first_bucket: int = 0
@@ -100,9 +101,9 @@ class RebaseSource:
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """A section to write, taken from all or part of the old section that starts at bucket old_first.
+    """A planned section of the new snapshot, built from the old section that starts at bucket old_first.
 
-    source: The index of its source. changed: An upper bound on its changed fids.
+    source: The index of the old shard. changed: An upper bound on the number of changed feature IDs.
     """
 
     table: str
@@ -129,8 +130,9 @@ def rebase(
     reset_filter: ResetFilter = NO_RESET,
     on_section: Callable[[int], None],
 ) -> int:
-    """Write a shard's base snapshot at cursor `at` from chains in bucket order, and return its size.
+    """Merge the sources' checkpoint files into one base snapshot at cursor `at`, and return its size.
 
+    sources: The old shards, ordered by hash bucket.
     header: Builds the new header from the sources' headers. reset_filter: Selects the rows to drop.
     memory_bytes: The budget for changes, on top of one block and two sections.
     on_section: Called with the bytes written so far.
@@ -163,7 +165,7 @@ def rebase(
 def _survey(
     sources: Sequence[RebaseSource], reset_filter: ResetFilter, *, keep_rows: bool
 ) -> Shapes:
-    """Read every block once to collect headers, table shapes, changed fids and, optionally, rows."""
+    """Read every block once to collect headers, table shapes, changed feature IDs and, optionally, rows."""
     shapes: Shapes = {}
     for source in sources:
         base = source.chain.base
@@ -224,7 +226,7 @@ def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
 
 
 def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterator[list[_Piece]]:
-    """Group consecutive pieces whose changes fit in memory together, with at least one per group."""
+    """Split the planned sections into consecutive groups whose changes fit in memory_bytes."""
     window: list[_Piece] = []
     used = 0
     for piece in pieces:
@@ -241,7 +243,7 @@ def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterato
 def _gather(
     sources: Sequence[RebaseSource], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
 ) -> None:
-    """Read the changes, with their rows, that the pieces of a window need."""
+    """Load the changed rows that a group of planned sections needs from the incremental blocks."""
     for source in sources:
         source.changes = {}
     for (table, number), group in groupby(window, lambda piece: (piece.table, piece.source)):
@@ -266,7 +268,7 @@ def _write(
     reset_filter: ResetFilter,
     on_section: Callable[[int], None],
 ) -> None:
-    """Write consecutive pieces of one table from one source."""
+    """Write consecutive sections of one table, applying the changes to the old snapshot's rows."""
     first, end = pieces[0].first_bucket, pieces[-1].end_bucket
     overlay = Overlay(source.changes.get(table) or ChangeSet(*shape, first, end))
     base = source.chain.base

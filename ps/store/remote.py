@@ -192,7 +192,6 @@ class _Upload:
         self._beside: str | None = None
 
     def write(self, data: Buffer) -> None:
-        """Append data. The buffer may be reused immediately."""
         self._pieces.append(bytes(data))
         self._gathered += len(self._pieces[-1])
         # A memory:// store needs no parts.

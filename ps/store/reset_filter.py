@@ -41,11 +41,11 @@ class ResetFilter:
         reslices: bool = False,
         widths: Mapping[str, int] | None = None,
     ) -> None:
-        """Create a filter.
+        """Create a filter that drops the tables, slots and dense variables in `names`.
 
-        sliced: The dense variables that the job slices, by default those that the checkpoint slices.
-        reslices: Whether weights move between shards even if the shard count is unchanged. If so, use
-            headers() to get the dense variables.
+        sliced: The dense variables that the job splits across shards, by default the same as in the
+            checkpoint.
+        reslices: Whether dense weights move between shards. If so, use headers() to get the dense variables.
         widths: The new width of each migrated table.
         """
         self._names = frozenset(names)
@@ -86,7 +86,7 @@ class ResetFilter:
         return rows if kept.all() and removed.all() else pick(rows, kept, removed)
 
     def block(self, block: Block) -> Block:
-        """Return a block without the reset parts. Admission filters keep their counts for reset slots."""
+        """Return a block without the tables, slots and dense variables that are reset."""
         if not self.changes_anything:
             return block
         return replace(
@@ -102,9 +102,10 @@ class ResetFilter:
         )
 
     def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:
-        """Filter the headers of all shards of a checkpoint, and slice their variables for `shards` shards.
+        """Convert the headers of all shards of a checkpoint, and split large dense variables for `shards`
+        shards.
 
-        The first returned header has all dense variables and slices, which ps.buckets.dense_owner() assigns.
+        The first returned header holds all dense variables and slices.
         """
         if not stored:
             return []

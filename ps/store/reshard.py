@@ -38,12 +38,13 @@ def reshard_bases(
     on_progress: Callable[[int, int], None] | None = None,
     run_tasks: RunTasks = run_in_place,
 ) -> tuple[tuple[ShardChain, ...], int]:
-    """Write a base snapshot at cursor `at` for each new shard. Return their chains and total size.
+    """Write a base snapshot at cursor `at` for each new shard. Return the shards' file lists and total size.
 
     Rows are streamed within memory_bytes (ps.store.rebase), without building shards. The shard count may stay
-    the same. Raises the errors of compact(), or SpecError if the old shards are unaligned or empty.
+    the same. Raises the errors of compact(), or SpecError if the old shards are empty or at different
+    offsets.
 
-    at: A cursor that no file has yet, because new and old shards share numbers.
+    at: A cursor that no existing file uses.
     reset_filter: Converts the copied data. source: The manifest's store, if it is not `location`.
     on_progress: Called with the bytes written so far and the estimated total.
     run_tasks: Runs one task per old shard, and then one per new shard.
@@ -145,7 +146,7 @@ def _write(
     location: Location,
     on_written: OnWritten,
 ) -> int:
-    """Write the base of a new shard from parts of old chains, and return its size."""
+    """Write a new shard's base snapshot from the old shards' checkpoint files, and return its size."""
     return rebase(
         location,
         [

@@ -37,19 +37,16 @@ def restore_shards(
     damaged: set[str] | None = None,
     on_progress: OnProgress | None = None,
 ) -> list[Shard]:
-    """Restore shards from a checkpoint. They are readers until promote() is called.
+    """Restore shards from a checkpoint. Call promote() on each shard before training it.
 
-    Parts that the checkpoint lacks, or that `reset` names, start empty, and dense variables are adapted to
-    the specs. The old files still hold the old data, so such a run must continue from new bases
-    (ps.store.reshard). Peak memory is the shards, one block and two sections.
+    Parts of the model that the checkpoint lacks, or that `reset` names, start empty, and dense variables are
+    adapted to the specs. In that case, write new base snapshots (ps.store.reshard) before saving further
+    checkpoints. Peak memory is the shards, one block and two file sections.
 
-    specs: The shards to restore. They must be compatible with the checkpoint, but may have another
-        fingerprint.
-    shards: The total number, by default len(specs). Resharded shards get the manifest's cursor, not a
-        chain's.
-    damaged: Files known to be corrupt or missing. New ones are added, for a retry with Catalog.chain_without.
+    specs: The shards to restore, which must be compatible with the checkpoint.
+    shards: The total number of shards, by default len(specs).
+    damaged: Files known to be corrupt or missing. Newly found ones are added to this set.
     on_progress: Called with the bytes read so far and the total.
-
     Raises a StoreError for an unreadable file, SpecError when resharding an unaligned checkpoint, and
     ShapeError, UnknownTableError or TableFullError if the specs do not fit.
     """
@@ -79,9 +76,9 @@ def restore_shards(
 def resliced_dense(
     location: Location, manifest: Manifest, reset_filter: ResetFilter
 ) -> Mapping[str, DenseDelta] | None:
-    """Read the dense variables of all shards by key, if the job slices them differently than the checkpoint.
+    """Read all dense variables of a checkpoint and split them across shards as the job requires.
 
-    Return None, and read nothing, if each shard finds its own in its chain.
+    Returns None, and reads nothing, if the checkpoint already splits them in that way.
     """
     if not reset_filter.reslices:
         return None
@@ -98,7 +95,7 @@ def taken_over(
     reset_filter: ResetFilter,
     resliced: Mapping[str, DenseDelta] | None,
 ) -> Block:
-    """Convert a block of a shard's own chain for the job. resliced: the result of resliced_dense()."""
+    """Convert a stored block to the job's current model. `resliced` is the result of resliced_dense()."""
     if resliced is None:
         return replace(reset_filter.block(block), model=spec.model)
     own = {one.key: resliced[one.key] for one in spec.dense if one.key in resliced}
@@ -109,7 +106,7 @@ def _reject(damaged: set[str], manifest: Manifest) -> None:
     """Raise CorruptFileError if the manifest needs a file that is known to be damaged."""
     for name in names_of(manifest):
         if name in damaged:
-            raise CorruptFileError(name, "was already found to be corrupt")
+            raise CorruptFileError(name, "this file was already found to be corrupt")
 
 
 def _restored(
@@ -119,7 +116,7 @@ def _restored(
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
-    """Restore one shard from its own chain."""
+    """Restore one shard from its base snapshot and incremental blocks."""
     shard = Shard(spec)
     base = chain.base
     if base is not None:
@@ -165,7 +162,6 @@ class _Resharding:
         self._progress = _Progress([chain for chain, _ in self._chains], on_progress)
 
     def restore(self) -> list[Shard]:
-        """Return the restored shards, at the manifest's cursor."""
         self._reserve()
         stored: dict[BucketRange, Block] = {}
         for chain, old in self._chains:
@@ -199,7 +195,7 @@ class _Resharding:
             shard.reserve({name: int(n) for name, n in rows.items()})
 
     def _load(self, chain: ChainReader) -> Block | None:
-        """Load one chain's rows into the shards, and return the chain's header."""
+        """Load one old shard's rows into the new shards, and return the old shard's header."""
         header = None
         if chain.base is not None:
             header = chain.base.header

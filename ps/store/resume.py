@@ -38,7 +38,7 @@ _REPORT_EVERY_S = 2.0
 
 
 class ThrottledProgress:
-    """A progress reporter that emits a message every two seconds, starting after the first two."""
+    """A progress reporter that emits at most one message every two seconds."""
 
     def __init__(
         self, what: str, notify: Callable[[str], None], clock: Clock | None = None
@@ -71,7 +71,7 @@ class ResumePoint:
     """The starting point of a run. `manifest` is None if the store has no checkpoint.
 
     chains: The files to restore the shards from. newest: The highest epoch in the store.
-    is_rewritten: Whether the chains are new bases that no stored manifest references yet.
+    is_rewritten: Whether those files are new base snapshots that no stored manifest references yet.
     """
 
     chains: tuple[ShardChain, ...]
@@ -81,7 +81,7 @@ class ResumePoint:
 
 
 class Restorer:
-    """A restorer of shards from a store that works around corrupt files. Not thread-safe.
+    """A loader that restores shards from a checkpoint store, avoiding corrupt files. Not thread-safe.
 
     notify: Receives progress and error messages. memory_bytes, run_tasks: Used for resharding.
     """
@@ -101,7 +101,7 @@ class Restorer:
         self._run_tasks = run_tasks
 
     def check(self, specs: Sequence[ShardSpec], wanted: ResumeSpec) -> None:
-        """Check that choose() would accept the job, without reading any parameters.
+        """Check that the job can resume from the store, without reading any parameters.
 
         Raises IncompatibleModelError, NoCheckpointError, StoreUnavailableError, ForeignFileError, or
         SpecError if a name to reset is in neither the job nor the store.
@@ -126,13 +126,14 @@ class Restorer:
     def choose(
         self, specs: Sequence[ShardSpec], wanted: ResumeSpec, damaged: set[str], generation: int
     ) -> ResumePoint:
-        """Return the starting point for the requested epoch, or for the newest intact checkpoint.
+        """Choose the checkpoint to resume from: the requested epoch, or else the newest intact checkpoint.
 
         A corrupt file is replaced by the files that it was built from, or else an older checkpoint is used.
         Raises the same errors as check().
+
         damaged: The files that earlier restore attempts found to be corrupt.
-        generation: The caller's. New bases get this generation if the shard count or the model has changed,
-            and the run then needs a later one.
+        generation: The fencing token for new base snapshots, which are written if the shard count or the
+            model has changed. The run must then continue with a higher token.
         """
         self.check(specs, wanted)
         inventory = self._catalog.survey()
@@ -161,7 +162,8 @@ class Restorer:
     def restore(
         self, manifest: Manifest, specs: Sequence[ShardSpec], shards: int | None = None
     ) -> list[Shard]:
-        """Restore the shards in `specs` as readers. `shards` is the total number, by default len(specs).
+        """Restore the shards in `specs` from a checkpoint. `shards` is the total number, by default
+        len(specs).
 
         Raises SpecError, or a StoreError if a corrupt or missing file has no substitute.
         """
@@ -216,7 +218,7 @@ class Restorer:
     def _rewrite(
         self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset: Sequence[str]
     ) -> Manifest:
-        """Convert a checkpoint into new bases for these shards (see reshard())."""
+        """Convert a checkpoint into new base snapshots that match these shard specs."""
         reset_filter = filter_for(manifest, specs, reset)
         chains = self.reshard(manifest, len(specs), at, reset_filter)
         return replace(manifest, shards=chains, description=describe(specs))
@@ -224,11 +226,10 @@ class Restorer:
     def reshard(
         self, manifest: Manifest, shards: int, at: Cursor, reset_filter: ResetFilter = NO_RESET
     ) -> tuple[ShardChain, ...]:
-        """Rewrite a checkpoint as one new base per shard, and return the chains. Raises SpecError or
-        StoreError.
+        """Rewrite a checkpoint as one new base snapshot per shard, and return each shard's file list.
 
-        at: The bases' cursor, an unsealed epoch of the caller's generation. Resuming needs a later
-            generation.
+        at: An unused cursor of the caller's generation. Resuming needs a later generation.
+        Raises SpecError or StoreError.
         """
         progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._notify)
         chains, _ = reshard_bases(

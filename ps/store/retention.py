@@ -63,14 +63,14 @@ def plan(
     unfinished: Collection[str] = (),
     ages: CheckpointAges | None = None,
 ) -> PrunePlan:
-    """Decide what pruning would delete.
+    """Return the checkpoints and files that the retention policy would delete.
 
-    The newest checkpoint and those with snapshots always stay, and count toward the limits. Raises StoreError
-    or CorruptFileError if a snapshot is corrupt or a manifest has another format, since it may need any file.
+    The newest checkpoint and named snapshots always stay, and count toward the limits. Raises StoreError or
+    CorruptFileError if a snapshot is corrupt or a manifest has another format version.
 
     ages: The live writer's record of ages. Without it, timestamps are used unless the clock was changed.
     pinned: Further checkpoints to keep, such as the one that a job was restored from.
-    chains: The live writer's chains, whose files are kept even if no checkpoint references them.
+    chains: The live writer's current files, which are kept even if no checkpoint references them.
     writing_since: The live writer's first generation, by default the newest. unfinished: Temporary files.
     """
     _reject_what_cannot_be_read(inventory)
@@ -231,11 +231,9 @@ def _kept(
 def _unreachable(
     inventory: Inventory, newest: Manifest, reachable: ReachableFiles, own: int
 ) -> list[tuple[str, int]]:
-    """Return the name and size of each block and base that no kept or upcoming checkpoint needs.
+    """Return the name and size of each data file that no kept or upcoming checkpoint needs.
 
-    The next checkpoint may need the live writer's newer blocks and bases, and bases just written by
-    compaction.
-    own: That writer's first generation. Its blocks from any generation since may still be uncommitted.
+    own: The live writer's first generation. Its files that are newer than the last checkpoint are kept.
     """
     chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
 

@@ -42,7 +42,7 @@ def buckets_of(fids: U64) -> U16:
 
 
 def no_rows(width: int, state_width: int, room: int = 0) -> TableDelta:
-    """Return a delta of this row shape with `room` uninitialized rows, by default none."""
+    """Allocate a TableDelta of this row shape with `room` uninitialized rows, by default none."""
     return TableDelta(
         fids=np.empty(room, np.uint64),
         last_seen_s=np.empty(room, np.uint32),
@@ -92,7 +92,7 @@ def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDel
 
 
 def newest(changes: Sequence[TableDelta]) -> TableDelta:
-    """Merge consecutive deltas into one, sorted by fid, keeping each fid's newest row or removal.
+    """Merge consecutive deltas into one, sorted by feature ID, keeping each ID's newest row or removal.
 
     Raises ShapeError if the deltas have different shapes.
     """
@@ -146,7 +146,7 @@ def bucket_ranges(shards: int) -> list[BucketRange]:
 
 
 def split_by_shard(fids: Mapping[str, U64], shards: int) -> list[dict[str, U64]]:
-    """Split each table's fids by the shard that owns them. Raises SpecError."""
+    """Split each table's feature IDs by the shard that owns them. Raises SpecError."""
     ranges = bucket_ranges(shards)
     parts: list[dict[str, U64]] = [{} for _ in ranges]
     for name, of_table in fids.items():

@@ -53,7 +53,7 @@ class ServingRecord:
 
 
 def read_serving_record(location: Location) -> ServingRecord:
-    """Read the serving record like check_serving_record(), but return version 0 if there is none."""
+    """Read the record of which models the job serves, or return an empty record if there is none."""
     try:
         return check_serving_record(location)
     except FileMissingError:

@@ -43,9 +43,7 @@ class KeepSection:
 
 @section
 class CompactSection:
-    """The thresholds for compacting incremental checkpoint blocks into a full snapshot, which restores
-    faster.
-    """
+    """The thresholds for merging incremental checkpoint files into a full snapshot, which restores faster."""
 
     share: float = key(
         "Compact when the incremental blocks reach this fraction of the last full snapshot's size.",
@@ -102,8 +100,9 @@ class StoreSection:
 
 @section
 class InitFromSection:
-    """A warm start from the compatible weights in another job's checkpoint. It applies only until this job
-    has a checkpoint of its own.
+    """Warm-start settings, which initialize a job from the compatible weights in another job's checkpoint.
+
+    They are ignored once the job has a checkpoint of its own.
     """
 
     url: Text = key(

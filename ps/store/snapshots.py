@@ -64,5 +64,5 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
 
 
 def is_held(location: Location) -> bool:
-    """Return whether the guard is withholding the latest model from serving. Raises StoreUnavailableError."""
+    """Return whether the guard has paused publishing, so that replicas serve the last good snapshot."""
     return any(info.name == snapshot_file(LAST_GOOD) for info in location.list(SNAPSHOTS))

@@ -1,8 +1,8 @@
 """Store tasks: one shard's part of a compaction or resharding, which any process can run (ADR 0075).
 
 A task is safe to run twice, concurrently, or after its coordinator was replaced. It reads immutable files and
-atomically writes at most one base, under a name that is never reused. It needs no lease, because a base has
-no effect until the lease holder references it in a manifest.
+atomically writes at most one base snapshot, under a name that is never reused. It needs no lease, because the
+snapshot has no effect until a manifest references it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class StoreTask(Generic[R]):
 
 
 class RunTasks(Protocol):
-    """An executor of store tasks, such as run_in_place or a cluster's."""
+    """An executor of compaction and resharding tasks, either in this process or on a cluster."""
 
     def __call__(
         self,
@@ -47,7 +47,8 @@ class RunTasks(Protocol):
     ) -> list[R]:
         """Run the tasks on a store and return their results in order.
 
-        on_written: receives the sum over all tasks. Raises the first error of a task; others may still be running then.
+        on_written: Called with the total bytes that all tasks have written so far.
+        Raises the first error of any task, even if other tasks are still running.
         """
         ...
 

@@ -163,7 +163,7 @@ class TransferFilter(ResetFilter):
             self._optimizers |= {d.name: d.optimizer for d in spec.dense if d.name in renewed}
 
     def __contains__(self, name: object) -> bool:
-        """Return whether a table or variable is left out. State belongs to the other stream, except names."""
+        """Return whether a warm start skips this table or dense variable."""
         return name in self._left_out or name in self._kept
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
@@ -180,7 +180,7 @@ class TransferFilter(ResetFilter):
         return replace(kept, state=initial_state(optimizer, kept.weights))
 
     def block(self, block: Block) -> Block:
-        """Convert a block, and clear the state that belongs to the other model's stream."""
+        """Convert a block for the new model, clearing its offsets, clock, counters and filters."""
         dense = {name: self._renewed(name, value) for name, value in block.dense.items()}
         kept = self._kept.block(replace(block, dense=dense, tables={}))
         return replace(

@@ -1,4 +1,4 @@
-"""Read one shard of a checkpoint as a single base block, without building its tables."""
+"""Read one shard of a checkpoint as a single full snapshot, without building its hash tables."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def read_whole_shard(
     with_state: bool,
     buckets: BucketRange = ALL_BUCKETS,
 ) -> Block:
-    """Read the given buckets of a non-empty chain as one base block, optionally with optimizer state.
+    """Merge a shard's checkpoint files into one full snapshot, limited to the given hash buckets.
 
-    Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two sections. Raises
-    CorruptFileError, FileMissingError, ForeignFileError or StoreUnavailableError.
+    Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two file sections.
+    Raises CorruptFileError, FileMissingError, ForeignFileError or StoreUnavailableError.
     """
     reader = ChainReader(location, chain, {manifest.at.generation: manifest.model})
     head = None if reader.base is None else reader.base.header
@@ -59,7 +59,7 @@ def _rows(
     *,
     with_state: bool,
 ) -> TableDelta:
-    """Return a table's unchanged rows from the base, followed by its changed rows."""
+    """Return a table's unchanged rows from the base snapshot, followed by its changed rows."""
     later = None if changes is None else changes.merged()
     base = None if reader.base is None else reader.base.tables.get(table)
     nothing = np.empty(0, dtype=np.uint64)
@@ -98,7 +98,7 @@ def _rows(
 
 
 def _among(fids: U64, ordered: U64) -> Bool:
-    """Return a mask of the fids that occur in the sorted array `ordered`."""
+    """Return a mask of the feature IDs that occur in the sorted array `ordered`."""
     if not ordered.size:
         return np.zeros(fids.size, dtype=np.bool_)
     places = np.minimum(np.searchsorted(ordered, fids), ordered.size - 1)

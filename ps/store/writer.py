@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WrittenEpoch:
-    """An epoch whose blocks are in the store and ready to be committed.
+    """A sync epoch whose block files are in the store and ready to be committed as a checkpoint.
 
     headers: The block headers of the shards that wrote one. n_bytes: The size of their files.
     at: The epoch, higher than any earlier checkpoint's. rows: Each table's row count over all shards.
-    worker: The workers' state at these positions, or None to keep the last. skips: Rolled-back stream ranges.
+    worker: The workers' state, or None to keep the previous state. skips: Rolled-back stream ranges.
     """
 
     headers: Mapping[int, Block]
@@ -40,11 +40,10 @@ class WrittenEpoch:
 
 
 class StoreWriter:
-    """A thread-safe writer that commits a job's epochs to its checkpoint store.
+    """A thread-safe writer that commits a job's checkpoints to its store.
 
-    model: The job's fingerprint. chains: The chain that each shard was restored from, empty for a new shard.
-    restored: Their checkpoint, if any. The next manifest inherits from it any values that no new block
-        supplies.
+    model: The job's fingerprint. chains: The files that each shard was restored from, empty for a new shard.
+    restored: The checkpoint that the job resumed from, if any. It supplies defaults for the next manifest.
     """
 
     def __init__(
@@ -73,7 +72,7 @@ class StoreWriter:
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
-        """The chain from which each shard would currently be restored."""
+        """The checkpoint files from which each shard would currently be restored."""
         return self._chains
 
     def commit(self, written: WrittenEpoch) -> Manifest:
@@ -97,7 +96,7 @@ class StoreWriter:
             return manifest
 
     def adopt_bases(self, bases: Mapping[int, Cursor]) -> None:
-        """Start the chains of future manifests at these newly written bases."""
+        """Make future checkpoints build on these newly written base snapshots."""
         with self._changing:
             self._chains = tuple(
                 _from_base(chain, bases[chain.shard]) if chain.shard in bases else chain
@@ -105,7 +104,7 @@ class StoreWriter:
             )
 
     def replace_chains(self, chains: Sequence[ShardChain]) -> None:
-        """Continue from different chains after a restore, rollback or resharding."""
+        """Set the files that future checkpoints build on, after a restore, rollback or resharding."""
         with self._changing:
             self._chains = tuple(chains)
 
@@ -162,7 +161,7 @@ class StoreWriter:
 
 
 def _from_base(chain: ShardChain, base: Cursor) -> ShardChain:
-    """Restart a chain from a base at one of its cursors. Without that cursor, return it unchanged."""
+    """Return a shard's file list with the files up to `base` replaced by the base snapshot at that cursor."""
     if base not in chain.blocks:
         return chain
     return replace(chain, base=base, blocks=chain.blocks[chain.blocks.index(base) + 1 :])

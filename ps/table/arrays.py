@@ -63,7 +63,7 @@ def for_reading(arrays: TableArrays) -> ReadArrays:
 def with_room(
     arrays: TableArrays, rows: int, layout: RowLayout, memory: RecycledMemory | None = None
 ) -> TableArrays:
-    """Return the table's arrays with new output columns for `rows` rows, optionally from `memory`."""
+    """Return the table's arrays with new output buffers for copying out `rows` rows."""
     sizes = (8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows)
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
@@ -78,7 +78,7 @@ def with_room(
 
 
 def columns(arrays: TableArrays, layout: RowLayout, removed: U64) -> TableDelta:
-    """Return the output columns as a read-only TableDelta."""
+    """Return the rows in the table's output buffers as a read-only TableDelta."""
     rows = arrays.out_fids.size
     change = TableDelta(
         fids=arrays.out_fids,
@@ -98,7 +98,7 @@ def scratch() -> tuple[U64, I64]:
 
 
 def as_fids(fids: U64) -> U64:
-    """Return fids as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
+    """Return feature IDs as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
     if fids.dtype != np.uint64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
     return for_kernel(fids)

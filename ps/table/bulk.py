@@ -34,7 +34,6 @@ def apply(rows: TableRows, change: TableDelta) -> None:
 
 
 def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
-    """Implement Table.load. No epoch may be in the process of being sealed."""
     check_change(rows, change)
     counters = rows.arrays.counters
     listed = int(counters[index.REMOVED])
@@ -61,7 +60,7 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
 def upsert(
     rows: TableRows, fids: U64, weights: F32, state: F32, last_seen_s: U32, *, mark: bool = True
 ) -> None:
-    """Implement Table.upsert. If `mark` is set, the rows count as changed in this epoch."""
+    """Insert or overwrite full rows. If `mark` is set, they count as changed in the current sync epoch."""
     if state.size == 0 and rows.layout.state_width == 0:
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)

@@ -1,4 +1,4 @@
-"""Check that a table has capacity for new fids, and free expired rows to make space."""
+"""Check that a table has capacity for new feature IDs, and free expired rows to make space."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def excess_rows(rows: TableRows, fids: U64, clock_s: int) -> int:
-    """Return the number of expired rows that must be freed before all fids can have a row.
+    """Return the number of expired rows that must be freed before all feature IDs can have a row.
 
     Raises TableFullError if too few rows have expired.
     """
@@ -28,6 +28,6 @@ def excess_rows(rows: TableRows, fids: U64, clock_s: int) -> int:
 
 
 def make_room(rows: TableRows, fids: U64) -> None:
-    """Free expired rows if the fids would not fit otherwise. Raises TableFullError."""
+    """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
     if excess_rows(rows, fids, rows.clock_s) > 0:
         rows.expire(rows.used)

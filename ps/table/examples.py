@@ -46,7 +46,7 @@ def learn_filtered(
     now_s: int,
     salt: int,
 ) -> F32:
-    """Implement Table.learn_examples for the Kalman optimizer, using ps.kernels.examples."""
+    """Train on examples one at a time with the Kalman optimizer. See Table.learn_examples."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
@@ -103,9 +103,9 @@ def learn_stepwise(
     now_s: int,
     salt: int,
 ) -> F32:
-    """Implement Table.learn_examples for single-weight rows and any optimizer, using ps.kernels.logistic.
+    """Train single-weight rows one example at a time, and return each prediction before its update.
 
-    side_by_side: Whether the kernel's `distinct` fast path applies.
+    side_by_side: Whether the kernel may use its fast path for examples without repeated feature IDs.
     """
     spec, words, hyper = variable
     fids = as_fids(examples.fids)

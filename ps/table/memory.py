@@ -45,7 +45,7 @@ def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
 
 
 def commit(memory: npt.NDArray[Any], size_bytes: int) -> None:
-    """Fault in the first size_bytes of reserved memory, if the system supports it.
+    """Allocate physical pages for the first size_bytes of reserved memory, if the system supports it.
 
     The contents do not change, so another thread may write to the memory at the same time.
     """

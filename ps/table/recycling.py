@@ -1,8 +1,8 @@
-"""A pool that reuses the memory of a block's columns once the block is no longer referenced.
+"""A pool that reuses the buffers into which each sync epoch's changed rows are copied.
 
-An epoch of half a million rows needs 75 MB, which the first push after a cut writes to. Fresh memory costs
-0.1 ms per MB, or 2 ms in a VM whose host has reclaimed it, causing a 0.15 s pause. So the sealing thread
-prepares the next epoch's memory in advance. See longest_pause_ms in benchmarks.snapshot.
+Half a million rows need 75 MB. Fresh memory costs 0.1 ms per MB, or 2 ms in a VM whose host has reclaimed it,
+which would pause training for 0.15 s. The next epoch's buffer is therefore prepared in advance. See
+longest_pause_ms in benchmarks.snapshot.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class RecycledMemory:
         self._last_bytes = 0, 0
 
     def lend(self, size_bytes: int) -> U8:
-        """Return an uninitialized uint8[size_bytes] array. Views of it keep the loan alive."""
+        """Return an uninitialized uint8[size_bytes] array, which goes back to the pool when freed."""
         self._last_bytes = self._last_bytes[1], size_bytes
         if max(self._last_bytes) < LEAST_BYTES:
             self._spare.clear()
@@ -54,7 +54,7 @@ class RecycledMemory:
         return root
 
     def stock(self) -> None:
-        """Fault in memory for the next loan, sized from the last two. This is slow, but thread-safe."""
+        """Prepare a buffer for the next lend() call. This is slow, but thread-safe."""
         size_bytes = int(min(self._last_bytes) * _HEADROOM)
         if size_bytes >= LEAST_BYTES:
             piece = self._piece(size_bytes)

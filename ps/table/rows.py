@@ -1,4 +1,4 @@
-"""The row storage of one table, with its event clock, expiry and list of removed fids."""
+"""The row storage of one table, with its event clock, expiry and list of removed feature IDs."""
 
 from __future__ import annotations
 
@@ -35,10 +35,11 @@ class Row:
 
 
 class TableRows:
-    """The internal state that Table shares with its sealing and bulk operations.
+    """The row storage and hash index behind a Table.
 
-    arrays: The table's memory. A seal replaces the tuple, so do not cache it. reading: A stable read view.
-    removed: The fids removed in this epoch, followed by spare capacity. epoch: The number that rows record.
+    arrays: The table's memory. Each sync epoch replaces the tuple, so do not cache it.
+    reading: A stable view of the arrays for lookups. epoch: The number of the current sync epoch.
+    removed: The feature IDs removed in this epoch, followed by spare capacity.
     """
 
     __slots__ = (
@@ -67,7 +68,6 @@ class TableRows:
         self.epoch = np.uint32(1)
 
     def __len__(self) -> int:
-        """Return the number of rows in memory, including expired rows that are not yet freed."""
         return int(self.arrays.counters[index.LIVE])
 
     @property
@@ -77,7 +77,6 @@ class TableRows:
 
     @property
     def clock_s(self) -> int:
-        """The table's event time, in seconds."""
         return int(self.arrays.counters[index.CLOCK_S])
 
     def advance_clock(self, now_s: int) -> None:
@@ -87,7 +86,7 @@ class TableRows:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
-        """Return a mask of the fids that have an unexpired row at clock_s."""
+        """Return a mask of the feature IDs that have an unexpired row at clock_s."""
         fids = as_fids(fids)
         present = np.empty(fids.size, dtype=np.bool_)
         delta.contains(self.reading, self.layout, self.policies, fids, clock_s, present)
@@ -135,22 +134,22 @@ class TableRows:
         return before - len(self)
 
     def most_removals(self, missing: Int) -> int:
-        """Return the most rows that inserting `missing` fids can expire or evict."""
+        """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""
         return int(missing * (self.policies.expires + (self.spec.on_full == "evict")))
 
     def room_for_removals(self, more: Int) -> U64:
-        """Return the array of removed fids, grown to hold `more` further entries."""
+        """Return the array of removed feature IDs, grown to hold `more` further entries."""
         needed = int(self.arrays.counters[index.REMOVED]) + int(more)
         if needed > self.removed.size:
             self.removed = np.resize(self.removed, max(needed, 2 * self.removed.size))
         return self.removed
 
     def removed_fids(self) -> U64:
-        """Return a copy of the fids removed in this epoch."""
+        """Return a copy of the feature IDs removed in the current sync epoch."""
         return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
 
     def drain_removals(self) -> U64:
-        """Return the fids removed in this epoch, and clear the list."""
+        """Return the feature IDs removed in the current sync epoch, and clear the list."""
         drained = self.removed_fids()
         self.arrays.counters[index.REMOVED] = 0
         self.removed = np.empty(_FIRST_REMOVALS, dtype=np.uint64)

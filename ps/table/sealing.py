@@ -1,4 +1,4 @@
-"""Copy a table's changed rows out for a sealed epoch while training continues, or export all rows."""
+"""Copy out the rows that changed in a sync epoch while training continues, or export all rows."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 class Sealing:
-    """The sealing state of one table. One epoch can be sealed while the next is running (ADR 0013).
+    """The state for copying out one sync epoch's changed rows while the next epoch runs (ADR 0013).
 
-    See the corresponding methods of Table.
+    See Table.begin_seal(), Table.gather() and Table.finish_seal().
     """
 
     __slots__ = ("_memory", "_removed", "_rows")
@@ -32,7 +32,7 @@ class Sealing:
         self._removed: U64 | None = None
 
     def reject_while_sealing(self) -> None:
-        """Raise SealInProgressError if an epoch is being sealed."""
+        """Raise SealInProgressError if the changes of a finished sync epoch are still being copied."""
         if self._removed is not None:
             raise SealInProgressError(
                 f"table {self._rows.spec.name!r} is being sealed; call gather() until it is done, then "

@@ -13,10 +13,11 @@ _EMPTY: I64 = np.empty(0, np.int64)
 
 
 class SlateSteps(NamedTuple):
-    """A kernel's schedule. The arrays are empty if each example is its own slate.
+    """The order in which a kernel predicts and trains on examples. It is empty if there are no slates.
 
     steps: i trains on example i, and ~i only predicts it. scored: The step that scores each example.
-    ends: For each example, the end of its run of overlapping slates. longest: The most fids in such a run.
+    ends: For each example, the end of its run of overlapping slates.
+    longest: The largest number of feature IDs in such a run.
     """
 
     steps: I64

@@ -101,7 +101,7 @@ class TableSpec:
 
     @property
     def is_state(self) -> bool:
-        """Whether rows are merged instead of trained."""
+        """Whether this is a state table, whose rows are updated by a merge rule rather than by an optimizer."""
         return isinstance(self.rule, MergeRule)
 
     @property

@@ -70,14 +70,14 @@ class Table:
         return len(self._rows)
 
     def pull(self, fids: U64) -> F32:
-        """Return the weights of uint64[n] fids as a new float32[n, width] array, without side effects.
+        """Return the weights of uint64[n] feature IDs as a new float32[n, width] array, without side effects.
 
-        A fid without a row gets its initial value, or zeros if its slot has an admission policy.
+        An ID without a row gets its initial value, or zeros if its slot has an admission policy.
         """
         return self.pull_counted(fids)[0]
 
     def pull_counted(self, fids: U64) -> tuple[F32, int]:
-        """Return the weights like pull(), and the number of fids that have no row."""
+        """Return the weights like pull(), and the number of feature IDs that have no row."""
         rows = self._rows
         fids = as_fids(fids)
         out = np.empty((fids.size, rows.layout.width), dtype=np.float32)
@@ -101,7 +101,9 @@ class Table:
         self.check_room(update.fids, now_s=now_s)
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
-        """Raise TableFullError if the fids may not fit and eviction is off. Expired rows count as free."""
+        """Raise TableFullError if the feature IDs may not fit and eviction is off. Expired rows count as
+        free.
+        """
         if self.spec.on_full == "error":
             excess_rows(self._rows, fids, max(now_s, self._rows.clock_s))
 
@@ -111,7 +113,7 @@ class Table:
         self.check_room(examples.fids, now_s=now_s)
 
     def push(self, gradients: RowGradients, *, now_s: int, salt: int = 0) -> tuple[int, int]:
-        """Apply one optimizer step per fid, creating admitted rows. Call check() first.
+        """Apply one optimizer step per feature ID, creating admitted rows. Call check() first.
 
         now_s: The event time in seconds. salt: Varies probabilistic admission between pushes.
         Returns the number of rows created and the number of occurrences that were not admitted.
@@ -160,7 +162,7 @@ class Table:
         return int(counters[index.ADMITTED]) - admitted, int(counters[index.REJECTED]) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
-        """Apply one optimizer step to each fid that has a row, and skip the others.
+        """Apply one optimizer step to each feature ID that has a row, and skip the others.
 
         Call ps.table.checks.check_gradients() first.
         """
@@ -215,7 +217,7 @@ class Table:
         self._rows.advance_clock(now_s)
 
     def set_clock(self, now_s: int) -> None:
-        """Set the table's event time, even backward, for a reader whose writer has rolled back.
+        """Set the table's event time. It may move backward, for example after a rollback.
 
         Expired rows that were not yet freed may become visible again.
         """
@@ -241,19 +243,19 @@ class Table:
         return self._rows.count_overdue(max(now_s, self._rows.clock_s))
 
     def contains(self, fids: U64) -> Bool:
-        """Return a mask of the fids that have an unexpired row."""
+        """Return a mask of the feature IDs that have an unexpired row."""
         return self._rows.contains(fids, self._rows.clock_s)
 
     def removed_fids(self) -> U64:
-        """Return a copy of the fids removed since the last seal. Some may have been readmitted."""
+        """Return the feature IDs removed in the current sync epoch. Some may have been readmitted since."""
         return self._rows.removed_fids()
 
     def inspect(self, fid: int) -> Row | None:
-        """Return a copy of a fid's row, or None if it is missing or expired."""
+        """Return a copy of a feature ID's row, or None if it is missing or expired."""
         return self._rows.inspect(fid)
 
     def begin_seal(self) -> None:
-        """End the epoch, and freeze the current values of its changed rows. Raises SealInProgressError.
+        """End the current sync epoch, and freeze the values of its changed rows. Raises SealInProgressError.
 
         This only scans a bitmap. gather() copies the rows while training continues, and finish_seal() returns
         them.
@@ -261,27 +263,27 @@ class Table:
         self._sealing.begin()
 
     def gather(self, budget_rows: int) -> bool:
-        """Copy up to budget_rows rows of the epoch being sealed, and return whether all are copied."""
+        """Copy up to budget_rows changed rows after begin_seal(). Return whether all are copied."""
         return self._sealing.gather(budget_rows)
 
     @property
     def pending_rows(self) -> int:
-        """The number of rows of the epoch being sealed that remain to be gathered."""
+        """The number of changed rows that gather() has yet to copy."""
         return self._sealing.pending_rows
 
     def finish_seal(self) -> TableDelta:
-        """Return the sealed epoch's changes, after gather() has returned True.
+        """Return the changes of the sync epoch that just ended, after gather() has returned True.
 
-        Raises SealInProgressError if rows remain to be gathered, or if no epoch is being sealed.
+        Raises SealInProgressError if rows remain to be copied, or if begin_seal() was not called.
         """
         return self._sealing.finish()
 
     def prepare_seal(self) -> None:
-        """Preallocate memory for the next seal. Another thread may push at the same time."""
+        """Preallocate the buffer for the next sync epoch's changes. Pushes may run concurrently."""
         self._sealing.prepare()
 
     def seal(self) -> TableDelta:
-        """Return the changes since the last seal, and begin a new epoch. Raises SealInProgressError."""
+        """End the current sync epoch and return its changed rows. Raises SealInProgressError."""
         self.begin_seal()
         self.gather(self.pending_rows)
         return self.finish_seal()
@@ -294,7 +296,7 @@ class Table:
         return export(self._rows, with_overdue=with_overdue)
 
     def apply(self, change: TableDelta) -> None:
-        """Apply another table's sealed or exported changes: first removals, then full rows.
+        """Apply changes that were copied from another table: first removals, then full rows.
 
         Raises ShapeError, and changes nothing, if the row shapes differ.
         """
@@ -318,15 +320,15 @@ class Table:
         self._rows.reserve_rows(rows)
 
     def commit_memory(self, rows: int) -> None:
-        """Fault in the memory for this many rows. Another thread may load them at the same time."""
+        """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
         self._rows.commit_memory(rows)
 
     def mark_changed(self, fids: U64) -> None:
-        """Mark fids as changed in this epoch, or as removed if they have no row."""
+        """Mark feature IDs as changed in the current sync epoch, or as removed if they have no row."""
         bulk.mark_changed(self._rows, fids)
 
     def forget_changes(self) -> None:
-        """Discard the current epoch's change marks, and begin a new epoch. Raises SealInProgressError."""
+        """Begin a new sync epoch and forget which rows changed. Raises SealInProgressError."""
         self._sealing.forget_changes()
 
     def counter(self) -> TableCounter:
@@ -336,7 +338,7 @@ class Table:
         )
 
     def restore_counters(self, counter: TableCounter) -> None:
-        """Set the table's counters, to continue from another table's."""
+        """Overwrite the table's counters of admitted, expired and evicted rows with saved values."""
         for name, at in _COUNTERS.items():
             self._rows.arrays.counters[at] = getattr(counter, name)
 
@@ -348,9 +350,9 @@ class Table:
         bulk.upsert(self._rows, fids, weights, state, last_seen_s)
 
     def remove(self, fids: U64) -> int:
-        """Free the rows of these fids, expired or not, and return the number freed.
+        """Free the rows of these feature IDs, expired or not, and return the number freed.
 
-        The removals are recorded for this epoch, except in a replica's table, which never seals.
+        The removals are published with the current sync epoch, unless this is a replica's table.
         """
         return self._rows.remove(fids)
 

@@ -21,14 +21,14 @@ REQUEST = packed_request({"user": 1, "country": "SE"}, {"item": [1, 2], "price":
     ("data", "said"),
     [
         (b"\x0a\x01\xff", "model: invalid UTF-8"),
-        (b"\x0a\x05ab", "model: declares 5 bytes, but only 2 are left"),
+        (b"\x0a\x05ab", "model: the field declares 5 bytes, but only 2 are left"),
         (
             b"\x3a\x04\x0a\x02\x0a\x09",
-            "packed.context[0].name: declares 9 bytes, but only 0 are left",
+            "packed.context[0].name: the field declares 9 bytes, but only 0 are left",
         ),
         (
             b"\x3a\x05\x12\x03\x32\x01\x80",
-            "packed.candidates[0].lengths[0]: contains an unterminated varint",
+            "packed.candidates[0].lengths[0]: the field contains an unterminated varint",
         ),
         (b"\xff", "its first field: the request ends in the middle of this field"),
         (b"\x00", "field 0: invalid field number"),

@@ -84,5 +84,5 @@ def test_without_a_tracer_nothing_is_wrapped() -> None:
 def test_a_job_that_wants_traces_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
     start_tracing(None, "clicks")
-    with pytest.raises(SpecError, match=r"trilith\[tracing\]"):
+    with pytest.raises(SpecError, match="install Trilith with the 'tracing' extra"):
         start_tracing(TracingSection("http://127.0.0.1:4317"), "clicks")
