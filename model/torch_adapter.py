@@ -83,7 +83,9 @@ class TorchModel:
         logits = self._module(embeddings, torch.from_numpy(np.array(inputs.batch.dense)))
         if tuple(logits.shape) not in {(n,), (n, 1)}:
             shape = tuple(logits.shape)
-            raise ModelOptionsError("torch", [f"the module returned {shape}, not ({n},)"])
+            raise ModelOptionsError(
+                "torch", [f"the module's logits have shape {shape}; expected ({n},)"]
+            )
         logits = logits.reshape(n)
         self._pending.put(inputs, (x, logits))
         found: F32 = logits.detach().numpy().astype(np.float32)

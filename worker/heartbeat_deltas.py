@@ -80,7 +80,7 @@ class DeltaSender:
                 desired: DesiredWorkerState = with_delta(base.desired, response.delta)
                 self._last, self._unanswered = _Exchange(exchange, heartbeat, desired), []
                 return desired
-        raise JobBusyError("the coordinator rejected a whole heartbeat")
+        raise JobBusyError("the coordinator rejected the heartbeat even when it was sent in full")
 
 
 class DeltaReceiver:

@@ -134,7 +134,9 @@ def _dense(folder: Path) -> Dense:
         None,
         "sentence_embedding",
     ):
-        raise ValueError(f"{folder.name} is not a plain layer over the pooled vector")
+        raise ValueError(
+            f"layer {folder.name} is not supported: it must be a plain linear layer on the embedding"
+        )
     file = folder / "model.safetensors"
     if not file.exists():
         raise ValueError(

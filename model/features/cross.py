@@ -52,7 +52,10 @@ class Cross(FidFeature):
         for name in self.of:
             member = others.get(name)
             if member is None:
-                raise FeatureError(self.name, f"crosses the unknown feature {name!r}")
+                raise FeatureError(
+                    self.name,
+                    f"this cross lists the unknown feature {name!r}; correct its `of` setting",
+                )
             if not isinstance(member, FidFeature) or member.members:
                 kind = type(member).__name__.lower()
                 raise FeatureError(
@@ -64,7 +67,8 @@ class Cross(FidFeature):
                 multi.append(name)
         if len(multi) > 1:
             raise FeatureError(
-                self.name, f"crosses {' and '.join(multi)}; only one may be multi-valued"
+                self.name,
+                f"only one feature in a cross may be multi-valued, but {' and '.join(multi)} are",
             )
         return self
 

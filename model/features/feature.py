@@ -98,7 +98,7 @@ class Feature:
             if found.attribute_of is not None:
                 raise FeatureError(
                     self.name,
-                    f"is an attribute of {found.name!r}, which is itself an attribute of "
+                    f"this feature is an attribute of {found.name!r}, which is itself an attribute of "
                     f"{found.attribute_of!r}; use a feature that requests include",
                 )
         return self
@@ -251,13 +251,16 @@ def with_one_id(
     """Look up a referenced feature. Raises FeatureError unless it exists and has one ID per example."""
     found = others.get(name)
     if found is None:
-        raise FeatureError(feature.name, f"is {what} of {name!r}, but there is no such feature")
+        raise FeatureError(
+            feature.name, f"this feature is {what} of {name!r}, but there is no such feature"
+        )
     parts = (found, *map(others.get, found.members))
     several = any(isinstance(one, FidFeature) and one.has_many for one in parts)
     if several or not isinstance(found, FidFeature):
         raise FeatureError(
             feature.name,
-            f"is {what} of {name!r}, which is {found.kind}; use a feature with exactly one ID per example",
+            f"this feature is {what} of {name!r}, which is {found.kind}; use a feature with exactly one "
+            "ID per example",
         )
     return found
 

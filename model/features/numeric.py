@@ -95,8 +95,8 @@ class Numeric(DenseFeature):
         if self.attribute_of is not None and self.missing is None and not self.normalised:
             raise FeatureError(
                 self.name,
-                f"is an attribute of {self.attribute_of!r} with fixed scaling, so it needs a default; "
-                "set one (such as missing: 0), or remove mean and scale",
+                f"this feature is an attribute of {self.attribute_of!r} with fixed scaling, so it needs "
+                "a default; set one (such as missing: 0), or remove mean and scale",
             )
         if self.transform not in get_args(Transform):
             raise FeatureError(
@@ -111,7 +111,9 @@ class Numeric(DenseFeature):
             default = self._input(np.array(self.missing))
             if not np.abs(default) <= LARGEST_INPUT:
                 raise FeatureError(
-                    self.name, f"missing: {self.missing} has no finite {self.transform} transform"
+                    self.name,
+                    f"the default `missing: {self.missing}` is out of range after the "
+                    f"{self.transform} transform",
                 )
 
     @classmethod

@@ -338,8 +338,8 @@ class _IdBudget:
         if self._max_ids is not None and self._spent > self._max_ids:
             raise FeatureError(
                 feature,
-                f"has {ids:,} IDs in {self._rows:,} rows, which brings the total to {self._spent:,}; "
-                f"the limit is {self._max_ids:,}, so send shorter lists or fewer rows",
+                f"this feature has {ids:,} IDs in {self._rows:,} rows, which brings the total to "
+                f"{self._spent:,}; the limit is {self._max_ids:,}, so send shorter lists or fewer rows",
             )
 
 

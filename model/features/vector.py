@@ -289,7 +289,7 @@ class EncodedText(_VectorFeature):
         if new > _MOST_NEW_TEXTS:
             raise FeatureError(
                 self.name,
-                f"has {new:,} texts that this server has not encoded yet; send at most "
+                f"the request has {new:,} texts that this server has not encoded yet; send at most "
                 f"{_MOST_NEW_TEXTS} new texts per request, or store them per ID with attribute_of",
             )
 

@@ -316,7 +316,7 @@ def test_specifications_that_cannot_work_are_rejected() -> None:
         ("outside 0..65535", lambda: Categorical("a", "x", 65536)),
         ("unknown transform 'log'", lambda: Numeric("n", "x", "log")),  # type: ignore[arg-type]
         ("scale 0.0", lambda: Numeric("n", "x", scale=0.0)),
-        ("no finite log1p", lambda: Numeric("n", "x", "log1p", missing=-1.0)),
+        ("out of range after the log1p", lambda: Numeric("n", "x", "log1p", missing=-1.0)),
         ("exactly one of boundaries and buckets", lambda: Bucketised("b", "x", 1)),
         ("strictly increasing", lambda: Bucketised("b", "x", 1, boundaries=(1.0, 1.0))),
         ("separator is empty", lambda: MultiValued("m", "x", 1, separator="")),

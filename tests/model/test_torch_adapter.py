@@ -88,7 +88,7 @@ def test_modules_with_buffers_or_a_wrong_output_are_rejected() -> None:
     model = TorchModel(LAYOUT, 4, a_module(outputs=2), init_scale=0.3)
     batch = example_batch(np.random.default_rng(1), LAYOUT, 6)
     inputs = random_inputs(np.random.default_rng(2), model, LAYOUT, batch)
-    with pytest.raises(ModelOptionsError, match=r"returned \(6, 2\)"):
+    with pytest.raises(ModelOptionsError, match=r"have shape \(6, 2\)"):
         model.forward(inputs)
 
 

@@ -156,7 +156,7 @@ def union(numbers: I64, others: I64) -> I64:
 def check_ascending(numbers: I64) -> None:
     """Raise ValueError unless the window numbers are strictly increasing."""
     if (numbers[1:] <= numbers[:-1]).any():
-        raise ValueError("the windows are out of order")
+        raise ValueError("the saved metrics are corrupt: the windows are out of order")
 
 
 def _added(own: Columns, other: Columns) -> Columns:

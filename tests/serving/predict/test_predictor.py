@@ -182,7 +182,7 @@ def test_a_small_request_for_too_many_ids_is_rejected_before_they_are_made(
     tracemalloc.start()
     try:
         with pytest.raises(
-            BadRequestError, match=f"feature '{named}': has .* the limit is 100,000"
+            BadRequestError, match=f"feature '{named}': this feature has .* the limit is 100,000"
         ):
             WORLD.predictor.predict(query)
         _, peak = tracemalloc.get_traced_memory()
