@@ -42,8 +42,8 @@ _ASKS_FOR_CHECKSUMS = re.compile(r"content-md5|x-amz-checksum", re.IGNORECASE)
 # The pipe_file() arguments that prevent overwriting. Each client supports at most some of them.
 _CONDITIONS: dict[str, object] = {"mode": "create", "overwrite": False}
 _DRIVERS = {
-    "s3": "trilith[s3]",
-    "s3a": "trilith[s3]",
+    "s3": "Trilith with the 's3' extra",
+    "s3a": "Trilith with the 's3' extra",
     "gs": "gcsfs",
     "gcs": "gcsfs",
     "az": "adlfs",
@@ -96,9 +96,9 @@ class BoundedFilesystem:
         try:
             return _within(self._deadline_s, "opened", connect)
         except ImportError as error:
-            install = f"pip install '{self._driver}'" if self._driver else "install it"
+            install = f"install {self._driver or 'that library'}"
             raise SpecError(
-                f"store {self.url} needs a library that is not installed ({self._said(error)}): {install}"
+                f"store {self.url} needs a library that is not installed ({self._said(error)}); {install}"
             ) from error
         except ValueError as error:
             raise SpecError(
