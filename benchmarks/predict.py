@@ -98,12 +98,12 @@ class HttpCallers:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._connections[threading.get_ident()] = connection
         connection.sendall(request)
-        respond = b""
-        while not respond.endswith(b"}\n") and (part := connection.recv(1 << 16)):
-            respond += part
-        if not respond.startswith(b"HTTP/1.1 200"):
-            raise RuntimeError(f"unexpected response from the server: {respond[:300]!r}")
-        return respond
+        response = b""
+        while not response.endswith(b"}\n") and (part := connection.recv(1 << 16)):
+            response += part
+        if not response.startswith(b"HTTP/1.1 200"):
+            raise RuntimeError(f"unexpected response from the server: {response[:300]!r}")
+        return response
 
     def close(self) -> None:
         while self._connections:

@@ -280,10 +280,10 @@ def serve_model(kind: str) -> None:
             changes.set_rate(int(line))
 
 
-def serve_bytes(respond: bytes) -> None:
+def serve_bytes(response: bytes) -> None:
     """Answer every call with these bytes."""
     handler: grpc.RpcMethodHandler[bytes, bytes] = grpc.unary_unary_rpc_method_handler(
-        lambda _request, _context: respond
+        lambda _request, _context: response
     )
     server = grpc.server(ThreadPoolExecutor(_THREADS))
     server.add_generic_rpc_handlers(

@@ -101,10 +101,10 @@ def load(
             if number % 2 == 0:
                 return client.send(request, timeout_s=timeout_s)
             try:
-                respond: pb.PredictResponse = call(request, timeout=timeout_s)
+                response: pb.PredictResponse = call(request, timeout=timeout_s)
             except grpc.RpcError as error:
                 raise PlainError(error) from error
-            return respond
+            return response
 
         due_s = due_times(settings, np.random.default_rng(settings.seed))
         loop = OpenLoop(

@@ -200,13 +200,13 @@ class Site:
 
     def _has_arrived(self, probe: int) -> bool:
         requested = {f"c{field}": _NEW_ID + probe for field in range(_FIELDS)}
-        respond = self._client.predict({}, [requested])
-        learned, now_s = respond.version.newest_event_ts_us + 1 - _BEGIN_US, time.perf_counter()
+        response = self._client.predict({}, [requested])
+        learned, now_s = response.version.newest_event_ts_us + 1 - _BEGIN_US, time.perf_counter()
         if learned > self._learned:
             self._learned, self._changed_s = learned, now_s
         elif now_s - self._changed_s > _STILL_S:
             raise TimeoutError(f"the job has not trained for {_STILL_S:g} s")
-        return not respond.unknown_fids.get("default", 0)
+        return not response.unknown_fids.get("default", 0)
 
     def _ask_later(self, after_s: float, *, at_all: bool = True) -> None:
         time.sleep(after_s)

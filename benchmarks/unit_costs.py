@@ -210,7 +210,7 @@ def _train(
         on_batch=training.on_batch,
     )
     with ExitStack() as stack:
-        for name in ("pull_request", "read_pulled_answer", "push_request"):
+        for name in ("pull_request", "read_pulled_response", "push_request"):
             stack.enter_context(training.counting(name))
         worker.run(training.stop)
     if len(training.samples) <= 1:

@@ -79,8 +79,8 @@ def validate(
         found = None
         if data and awaits_first_events(job):
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
-            for record in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
-                screen.print(f"  {record}", soft_wrap=True)
+            for note in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
+                screen.print(f"  {note}", soft_wrap=True)
         elif data:
             from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
@@ -233,8 +233,8 @@ def _show_data(screen: Console, found: DataFacts) -> None:
             f"  {formatting.count(found.retimed, 'event time')} far ahead of neighboring records: the "
             "previous record's time is used instead. If the files are unsorted, set source.order_by"
         )
-    for record in found.notes:
-        line(f"  {record}")
+    for note in found.notes:
+        line(f"  {note}")
     _show_columns(screen, found.columns)
     for one in found.reasons[:_REASONS_SHOWN]:
         mostly = "" if one.value is None else f", mostly {one.value!r}"

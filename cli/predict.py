@@ -90,13 +90,13 @@ def _predict(
         columns = {column.name: column for column in client.get_model().features}
         shared = merged(context, columns)
         requested = [each for given in candidates for each in candidates_in(given, columns)]
-        respond = client.predict(shared, requested)
+        response = client.predict(shared, requested)
     if as_json:
-        typer.echo(json.dumps({"context": shared, **respond_json(requested, respond)}, indent=2))
+        typer.echo(json.dumps({"context": shared, **respond_json(requested, response)}, indent=2))
         return
     screen = console()
-    screen.print(respond_table(requested, respond))
-    screen.print(_footnote(respond), style="dim")
+    screen.print(respond_table(requested, response))
+    screen.print(_footnote(response), style="dim")
 
 
 def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
@@ -148,34 +148,36 @@ def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, Featur
 
 
 def respond_json(
-    requested: Sequence[Mapping[str, FeatureValue]], respond: Prediction
+    requested: Sequence[Mapping[str, FeatureValue]], response: Prediction
 ) -> dict[str, Any]:
     return {
-        "probabilities": [float(p) for p in respond.probabilities],
-        **({"labels": {n: s.tolist() for n, s in respond.heads.items()}} if respond.heads else {}),
+        "probabilities": [float(p) for p in response.probabilities],
+        **(
+            {"labels": {n: s.tolist() for n, s in response.heads.items()}} if response.heads else {}
+        ),
         "candidates": [dict(candidate) for candidate in requested],
-        "model": respond.version.model,
-        "epochs": [shard.epoch for shard in respond.version.shards],
-        "staleness_s": respond.staleness_s,
-        "newest_event_ts_us": respond.version.newest_event_ts_us,
-        "unknown_fids": dict(respond.unknown_fids),
+        "model": response.version.model,
+        "epochs": [shard.epoch for shard in response.version.shards],
+        "staleness_s": response.staleness_s,
+        "newest_event_ts_us": response.version.newest_event_ts_us,
+        "unknown_fids": dict(response.unknown_fids),
     }
 
 
-def respond_table(requested: Sequence[Mapping[str, FeatureValue]], respond: Prediction) -> Any:
+def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Any:
     from rich.table import Table
 
     from trilith.base import formatting
 
     names = list(dict.fromkeys(name for candidate in requested for name in candidate))
     table = Table(*names)
-    several = respond.heads
+    several = response.heads
     answers = several or {
-        "prediction" if respond.of_numbers else "probability": respond.probabilities
+        "prediction" if response.of_numbers else "probability": response.probabilities
     }
     for name in answers:
         table.add_column(name, justify="right")
-    written = formatting.amount if several or respond.of_numbers else formatting.metric
+    written = formatting.amount if several or response.of_numbers else formatting.metric
     scores = zip(*(each.tolist() for each in answers.values()), strict=True)
     for candidate, own in zip(requested, scores, strict=True):
         table.add_row(*(shown(candidate.get(name)) for name in names), *map(written, own))
@@ -188,11 +190,11 @@ def shown(value: FeatureValue) -> str:
     return "|".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def _footnote(respond: Prediction) -> str:
-    epochs = ", ".join(str(shard.epoch) for shard in respond.version.shards)
-    unknown = sum(respond.unknown_fids.values())
+def _footnote(response: Prediction) -> str:
+    epochs = ", ".join(str(shard.epoch) for shard in response.version.shards)
+    unknown = sum(response.unknown_fids.values())
     return (
-        f"{respond.version.model}, epoch {epochs}, {freshness(respond.version, respond.staleness_s)}, "
+        f"{response.version.model}, epoch {epochs}, {freshness(response.version, response.staleness_s)}, "
         f"{unknown} unknown ID(s)"
     )
 

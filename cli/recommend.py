@@ -72,27 +72,27 @@ def recommend(
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
         shared = merged(context or [], {one.name: one for one in client.get_model().features})
-        respond = client.recommend(
+        response = client.recommend(
             shared, top, where=filters, exclude=exclude, include_had=include_had
         )
     if as_json:
         found = {
             "context": shared,
-            "items": respond.items,
-            "among": respond.among,
-            **respond_json([], respond),
+            "items": response.items,
+            "among": response.among,
+            **respond_json([], response),
         }
         del found["candidates"]
         typer.echo(json.dumps(found, indent=2))
         return
     screen = console()
     screen.print(
-        respond_table([{"item": item} for item in respond.items], respond)
-        if respond.items
+        respond_table([{"item": item} for item in response.items], response)
+        if response.items
         else "no items match"
     )
     screen.print(
-        f"of {formatting.count(respond.among, 'item')}; {freshness(respond.version, respond.staleness_s)}",
+        f"of {formatting.count(response.among, 'item')}; {freshness(response.version, response.staleness_s)}",
         style="dim",
     )
 

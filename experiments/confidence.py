@@ -45,17 +45,17 @@ def run(seed: int, size: int) -> Any:
     model = _learned(past)
     model.publish()
     query = Query(requested.select([*IDS, "item_tags"]), pa.record_batch([pa.nulls(1)], ["\0"]), 0)
-    respond: Any = model.predictor.explore(query, Explore(Ucb()), "")
+    response: Any = model.predictor.explore(query, Explore(Ucb()), "")
     truth = requested["true_probability"].to_numpy().astype(np.float32)
-    squares = (log_odds(respond.probabilities) - log_odds(truth)) ** 2
-    low, high = respond.interval(0.8)
+    squares = (log_odds(response.probabilities) - log_odds(truth)) ** 2
+    low, high = response.interval(0.8)
     halves = (_learned(past.filter(rng.random(size) < 0.5)) for _ in range(MODELS))
     spread = np.std([log_odds(one.predict(requested)) for one in halves], axis=0)
 
     def by_fifth(values: Any, by: Any) -> Any:
         return values[np.argsort(by, kind="stable")].reshape(len(FIFTHS), -1).mean(axis=1)
 
-    own = respond.deviations
+    own = response.deviations
     inside = by_fifth((low < truth) & (truth < high), own)
     return np.array(
         [

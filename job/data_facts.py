@@ -241,11 +241,11 @@ class _SampleTotals:
 
     def _notes(self) -> list[str]:
         notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
-        reported = [record.split()[:3] for record in notes]
-        notes += [record for record in self._ids.notes() if record.split()[:3] not in reported]
+        reported = [note.split()[:3] for note in notes]
+        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
         notes += map(nondeterminism_warning, self._columns.unsteady)
         for name in self._revealed.names():
-            if not any(record.startswith(f"feature {name} reads ") for record in notes):
+            if not any(note.startswith(f"feature {name} reads ") for note in notes):
                 notes.append(
                     f"feature {name} determines the label in all samples, so it may be leaking the "
                     "label; remove it unless its value is known at request time"

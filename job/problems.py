@@ -135,8 +135,8 @@ def _first_sentence(text: str) -> str:
     return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]
 
 
-def _with_note(message: str, record: str) -> str:
-    return f"{message}; {record}" if record else message
+def _with_note(message: str, note: str) -> str:
+    return f"{message}; {note}" if note else message
 
 
 def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:

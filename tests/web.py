@@ -60,17 +60,17 @@ class Web:
 
     def ask(self, path: str, body: Any = None, **headers) -> Response:
         """The answer is as the document says, and so is a request that is answered."""
-        respond = self.unchecked(path, body, **headers)
+        response = self.unchecked(path, body, **headers)
         name = path.partition("?")[0]
         name = "/v1/events/{stream}" if name.startswith("/v1/events/") else name
         operation = self.document["paths"][name]["get" if body is None else "post"]
-        reported = operation["responses"][str(respond.status)]
+        reported = operation["responses"][str(response.status)]
         if "$ref" in reported:
             reported = self.document["components"]["responses"][reported["$ref"].rpartition("/")[2]]
-        self._check(respond.body, reported)
-        if respond.status == 200 and body is not None and not isinstance(body, bytes):
+        self._check(response.body, reported)
+        if response.status == 200 and body is not None and not isinstance(body, bytes):
             self._check(body, operation["requestBody"])
-        return respond
+        return response
 
     def status(self, path: str) -> int | None:
         """None: nobody answers."""

@@ -105,11 +105,11 @@ def _without_cache() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        _report_of_failing_cache(str(error))
+        _warn_about_failing_cache(str(error))
 
 
 @cache
-def _report_of_failing_cache(why: str) -> None:
+def _warn_about_failing_cache(why: str) -> None:
     logger.warning("cannot cache compiled kernels: %s", why)
 
 
@@ -143,7 +143,7 @@ def _own_temporary_folder() -> Path:
 
 
 @cache
-def _report_of_other_numba(why: str) -> None:
+def _warn_about_other_numba(why: str) -> None:
     logger.warning(
         "numba %s has internals that this Trilith version does not support (%s). Compiled kernels "
         "cannot be cached, so every start spends about a minute compiling. Install a supported numba "
@@ -194,7 +194,7 @@ class _FolderFirst:
             if isinstance(folder, WritableKernelFolder):
                 self._offer_to(folder, self._usual._cache_file)  # noqa: SLF001
         except AttributeError as error:
-            _report_of_other_numba(str(error))
+            _warn_about_other_numba(str(error))
         finally:
             dispatcher._cache = self  # noqa: SLF001
 
@@ -235,7 +235,7 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
             _enable_cache(dispatcher, fn)
     except AttributeError as error:
         # Run uncached, because numba's unmodified cache misses changes to inlined functions.
-        _report_of_other_numba(str(error))
+        _warn_about_other_numba(str(error))
         dispatcher = compiled(fn)
     if is_ours:
         KERNELS[name] = dispatcher

@@ -193,9 +193,9 @@ class HttpIntake:
                 name = f"http-{self._service.name}"
                 threading.Thread(target=self._work, name=name, daemon=True).start()
                 self._threads += 1
-            respond = asyncio.get_running_loop().create_future()
-            self._queue.put((endpoint, call, respond))
-            return await respond
+            response = asyncio.get_running_loop().create_future()
+            self._queue.put((endpoint, call, response))
+            return await response
         finally:
             self._calls -= 1
 
@@ -208,7 +208,7 @@ class HttpIntake:
         due = self._queue.get()
         if due is None:
             return False
-        endpoint, call, respond = due
+        endpoint, call, response = due
         found: object
         try:
             if not call.is_active():
@@ -222,7 +222,7 @@ class HttpIntake:
         except Exception as error:  # noqa: BLE001  # re-raised in the awaiting task
             found = error
         try:
-            respond.get_loop().call_soon_threadsafe(_settle, respond, found)
+            response.get_loop().call_soon_threadsafe(_settle, response, found)
         except RuntimeError:  # the grace period is over and the loop has closed
             return False
         return True
@@ -233,10 +233,10 @@ class HttpIntake:
         raise error
 
 
-def _settle(respond: asyncio.Future[object], found: object) -> None:
-    if respond.cancelled():
+def _settle(response: asyncio.Future[object], found: object) -> None:
+    if response.cancelled():
         return
     if isinstance(found, Exception):
-        respond.set_exception(found)
+        response.set_exception(found)
     else:
-        respond.set_result(found)
+        response.set_result(found)

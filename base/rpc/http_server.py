@@ -223,9 +223,9 @@ class HttpServer:
     def _document(self) -> object:
         return openapi_document(self._services)
 
-    def _response(self, respond: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+    def _response(self, reply: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
         response = web.Response(
-            body=msgspec.json.encode(respond) + b"\n",
+            body=msgspec.json.encode(reply) + b"\n",
             status=status,
             headers={"Content-Type": "application/json", "Server": "trilith"},
         )

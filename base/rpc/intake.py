@@ -244,13 +244,13 @@ class Intake(grpc.ServerInterceptor):
             return work(self._decoded(method, decode, request.body, context), context)
         self._await_turn(method, context)  # 4
         try:
-            respond = work(self._decoded(method, decode, request.body, context), context)
+            response = work(self._decoded(method, decode, request.body, context), context)
         finally:
             self._turns.put(None)
         self._backlog.responded()
         if self._windows.are_narrow:
             self._windows.responded(context.peer(), widen=self._backlog.fullness < _CAUGHT_UP)
-        return respond
+        return response
 
     def _await_turn(self, method: str, context: grpc.ServicerContext) -> None:
         try:

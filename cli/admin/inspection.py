@@ -95,8 +95,8 @@ def inspect_fid(
             rows = job.inspect_fid(number, table, named)
         else:
             rows = session.store().inspect_fid(number, table, named, at=at)
-    respond = {"rows": [row_object(row) for row in rows]}
-    session.show(respond, lambda: _rows_rendered(rows))
+    response = {"rows": [row_object(row) for row in rows]}
+    session.show(response, lambda: _rows_rendered(rows))
 
 
 @inspect_app.command("slot")

@@ -32,7 +32,7 @@ class _Call(Generic[T]):
 
     def __init__(self, call: Callable[[], T]) -> None:
         self._call = call
-        self._respond: list[T] = []
+        self._results: list[T] = []
         self._error: BaseException | None = None
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="operation", daemon=True)
@@ -46,14 +46,14 @@ class _Call(Generic[T]):
     def wait(self, timeout_s: float) -> bool:
         return self._ended.wait(timeout_s)
 
-    def respond(self) -> T:
+    def result(self) -> T:
         if self._error is not None:
             raise self._error
-        return self._respond[0]
+        return self._results[0]
 
     def _run(self) -> None:
         try:
-            self._respond.append(self._call())
+            self._results.append(self._call())
         except BaseException as error:  # noqa: BLE001  # raised by respond()
             self._error = error
         finally:
@@ -73,7 +73,7 @@ def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
             with progress(what) as step:
                 while not call.wait(_POLL_S):
                     _poll(job, name, what, step)
-            return call.respond()
+            return call.result()
         except KeyboardInterrupt:
             if not _is_cancelled(job, name):
                 raise typer.Exit(AdminExit.INTERRUPTED) from None

@@ -105,10 +105,10 @@ class Session:
                 self._store = OfflineStore.at(url, deadline_s=self.timeout_s)
         return self._store
 
-    def show(self, respond: Any, render: Callable[[], RenderableType]) -> None:
+    def show(self, response: Any, render: Callable[[], RenderableType]) -> None:
         """Print a result as JSON (with NaN and infinity as null) or in human-readable form."""
         if self.as_json:
-            typer.echo(json.dumps(_plain(respond), allow_nan=False))
+            typer.echo(json.dumps(_plain(response), allow_nan=False))
             return
         picture = render()
         if isinstance(picture, str):
@@ -151,13 +151,13 @@ class Session:
         return self._stack.enter_context(client)
 
 
-def _plain(respond: Any) -> Any:
-    if is_dataclass(respond) and not isinstance(respond, type):
-        return _plain(asdict(respond))
-    if isinstance(respond, dict):
-        return {key: _plain(value) for key, value in respond.items()}
-    if isinstance(respond, (list, tuple)):
-        return [_plain(value) for value in respond]
-    if isinstance(respond, float) and not isfinite(respond):
+def _plain(response: Any) -> Any:
+    if is_dataclass(response) and not isinstance(response, type):
+        return _plain(asdict(response))
+    if isinstance(response, dict):
+        return {key: _plain(value) for key, value in response.items()}
+    if isinstance(response, (list, tuple)):
+        return [_plain(value) for value in response]
+    if isinstance(response, float) and not isfinite(response):
         return None
-    return respond
+    return response

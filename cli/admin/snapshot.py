@@ -103,8 +103,8 @@ def list_(session: Session) -> None:
     job = session.running()
     with progress("listing"):
         found = job.checkpoints() if job is not None else session.store().checkpoints()
-    respond = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
-    session.show(respond, lambda: _checkpoints_rendered(found))
+    response = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
+    session.show(response, lambda: _checkpoints_rendered(found))
 
 
 @snapshot_app.command("verify")

@@ -78,22 +78,22 @@ def status_panel(status: JobStatus) -> RenderableType:
 def store_note(store: StoreStatus | None, now_us: int) -> Text:
     if store is None:
         return Text("store: none, so the job cannot roll back to a checkpoint", "yellow")
-    record = Text(f"store {store.url}: ")
-    record.append(store.state, "green" if store.state == "ok" else "yellow")
+    note = Text(f"store {store.url}: ")
+    note.append(store.state, "green" if store.state == "ok" else "yellow")
     if store.committed_epoch is None or store.committed_us is None:
-        record.append(", no checkpoint yet")
+        note.append(", no checkpoint yet")
     else:
         age_s = max((now_us - store.committed_us) / 1e6, 0.0)
-        record.append(
+        note.append(
             f", newest checkpoint epoch {store.committed_epoch:,}, {formatting.span(age_s)} ago"
         )
     checkpoints = formatting.count(store.checkpoints, "checkpoint")
-    record.append(f", {checkpoints} in {formatting.size(store.stored_bytes)}")
+    note.append(f", {checkpoints} in {formatting.size(store.stored_bytes)}")
     if store.compacting:
-        record.append(", compacting")
+        note.append(", compacting")
     if store.last_error is not None:
-        record.append(f"\n  {store.last_error}", "yellow")
-    return record
+        note.append(f"\n  {store.last_error}", "yellow")
+    return note
 
 
 def _frame(status: JobStatus, error: str | None) -> RenderableType:
@@ -225,29 +225,29 @@ def _notes(status: JobStatus) -> list[RenderableType]:
 
 
 def _operation_note(operation: Operation, now_us: int) -> Text:
-    record = Text("in progress: ").append(operation.name, "bold")
-    record.append(f", for {formatting.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
+    note = Text("in progress: ").append(operation.name, "bold")
+    note.append(f", for {formatting.span(max((now_us - operation.since_us) / 1e6, 0.0))}")
     if operation.waits_for is not None:
-        record.append(f"\n  waiting for {operation.waits_for}", "yellow")
+        note.append(f"\n  waiting for {operation.waits_for}", "yellow")
         if operation.cancellable:
-            record.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
-    return record
+            note.append(f"\n  to cancel it, run ps-admin cancel {shlex.quote(operation.name)}")
+    return note
 
 
 def _guard_note(guard: GuardStatus, now_us: int) -> Text:
-    record = Text("guard: ")
+    note = Text("guard: ")
     if guard.state != "holding":
         what = (
             "still collecting a baseline" if guard.state == "learning" else "the data looks normal"
         )
-        return record.append(what, "green" if guard.state == "watching" else "")
+        return note.append(what, "green" if guard.state == "watching" else "")
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
-    record.append(f"publishing is held, for {formatting.span(since_s)}", "bold yellow")
+    note.append(f"publishing is held, for {formatting.span(since_s)}", "bold yellow")
     if guard.epoch:
-        record.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
+        note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
     for reason in guard.reasons:
-        record.append(f"\n  {reason}", "yellow")
-    return record.append("\n  to publish anyway, run ps-admin resume publishing")
+        note.append(f"\n  {reason}", "yellow")
+    return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 
 @dataclass

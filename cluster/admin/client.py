@@ -118,19 +118,19 @@ class AdminClient:
         self._channel.close()
 
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
-        respond = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
-        return report_of(JobStatus, respond)
+        response = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
+        return report_of(JobStatus, response)
 
     def tables(self) -> list[TableStatus]:
-        respond = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
-        return [report_of(TableStatus, table) for table in respond.tables]
+        response = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
+        return [report_of(TableStatus, table) for table in response.tables]
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
         request = pb.InspectFidRequest(fid=fid, table=table, feature=feature)
-        respond = self._call(self._stub.InspectFid, request, QUICK_S)
-        return [report_of(InspectedRow, row) for row in respond.rows]
+        response = self._call(self._stub.InspectFid, request, QUICK_S)
+        return [report_of(InspectedRow, row) for row in response.rows]
 
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
@@ -144,40 +144,40 @@ class AdminClient:
             feature=name,
         )
         # The job reads every row of the table.
-        respond = self._call(self._stub.InspectSlot, request, LONG_S)
-        return [report_of(InspectedSlot, slot) for slot in respond.slots]
+        response = self._call(self._stub.InspectSlot, request, LONG_S)
+        return [report_of(InspectedSlot, slot) for slot in response.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
         request = pb.ListCheckpointsRequest()
-        respond = self._call(self._stub.ListCheckpoints, request, LONG_S)
-        return [report_of(Checkpoint, checkpoint) for checkpoint in respond.checkpoints]
+        response = self._call(self._stub.ListCheckpoints, request, LONG_S)
+        return [report_of(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
 
     def create_snapshot(self, name: str) -> Checkpoint:
         request = pb.CreateSnapshotRequest(name=name)
-        respond = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
-        return report_of(Checkpoint, respond)
+        response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
+        return report_of(Checkpoint, response)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
         request = pb.PruneRequest(dry_run=dry_run)
-        respond = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
-        return report_of(PruneReport, respond)
+        response = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
+        return report_of(PruneReport, response)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         ranges = {partition: ranges_message(each) for partition, each in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
-        respond = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
-        return report_of(RollbackReport, respond)
+        response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
+        return report_of(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
-        respond = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
-        return report_of(ReshardReport, respond)
+        response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
+        return report_of(ReshardReport, response)
 
     def failover(self, shard: int) -> FailoverReport:
         request = pb.FailoverRequest(shard=shard)
-        respond = self._call(self._stub.Failover, request, LONG_S, changes=True)
-        return report_of(FailoverReport, respond)
+        response = self._call(self._stub.Failover, request, LONG_S, changes=True)
+        return report_of(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
         request = pb.PauseRequest(what=pausable_message(what))
@@ -189,18 +189,18 @@ class AdminClient:
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         request = pb.ExpireRequest(dry_run=dry_run)
-        respond = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
-        if respond.dry_run != dry_run:
+        response = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
+        if response.dry_run != dry_run:
             raise AdminError(
                 self.target,
                 "the job runs an older release that ignores --dry-run here, so the expired rows were "
                 "freed",
             )
-        return dict(sorted(respond.rows.items()))
+        return dict(sorted(response.rows.items()))
 
     def cancel(self, name: str | None = None) -> Operation:
-        respond = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
-        return report_of(Operation, respond.operation)
+        response = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
+        return report_of(Operation, response.operation)
 
     def models(self) -> list[ServedModel]:
         return self._serve_models(pb.ServeModelsRequest())
@@ -232,8 +232,8 @@ class AdminClient:
     def _serve_models(self, request: pb.ServeModelsRequest) -> list[ServedModel]:
         changes = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
-        respond = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
-        return [report_of(ServedModel, one) for one in respond.models]
+        response = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
+        return [report_of(ServedModel, one) for one in response.models]
 
     def _call(
         self,

@@ -237,9 +237,9 @@ class AdminService(pb_grpc.AdminServicer):
                 if dry_run:
                     return work()
                 logger.info("%s, requested by %s", name, context.peer())
-                respond = work()
-                logger.info("%s: %s", name, " ".join(str(respond).split()) or "nothing to report")
-                return respond
+                response = work()
+                logger.info("%s: %s", name, " ".join(str(response).split()) or "nothing to report")
+                return response
 
         return self._respond(f"dry run of {name}" if dry_run else name, context, logged)
 

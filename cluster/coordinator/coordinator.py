@@ -177,8 +177,8 @@ class Coordinator:
                     notify(line)
             partitions.check()
             if plan.data_notes is not None and not successor:
-                for record in plan.data_notes(plan.source):
-                    notify(record)
+                for note in plan.data_notes(plan.source):
+                    notify(note)
             if self._is_new:
                 store.draw()  # base snapshots may have been written at the previous generation
                 self.checkpoints.commit_chains()  # 3

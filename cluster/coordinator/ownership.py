@@ -73,8 +73,8 @@ class Partitions:
 
     def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of a stage, or of the whole source if None. Raises SourceError."""
-        for record in recognise(self._source, known):
-            self._notify(record)
+        for note in recognise(self._source, known):
+            self._notify(note)
         if self.staged is not None and stage is not None:
             return self.staged.stage(stage).partitions()
         return self._source.partitions()

@@ -133,12 +133,12 @@ def events_over_http(
         # If no tokens are configured, the caller's token is ignored.
         token = call.token.decode() if sources else ""
         try:
-            respond = relay.append(request, _TIMEOUT_S if left_s is None else left_s, token)
+            response = relay.append(request, _TIMEOUT_S if left_s is None else left_s, token)
         except RelayError as error:
             raise HttpError(error.code, str(error), error.retry_after_s) from error
         except SpecError as error:
             raise HttpError("UNAVAILABLE", f"cannot call the events service: {error}") from error
-        return Appended(respond.records, respond.is_repeated, respond.warning)
+        return Appended(response.records, response.is_repeated, response.warning)
 
     endpoints = (
         Endpoint(

@@ -149,7 +149,7 @@ class EventsRelay:
             metadata = way.address.metadata if token is None else credentials(token)
             wait_s = _AGAIN_S
             try:
-                respond: pb.AppendResponse = way.append(
+                response: pb.AppendResponse = way.append(
                     request, timeout=min(left_s, _TRY_S), metadata=metadata
                 )
             except ValueError:  # gRPC raises this if another thread has closed the channel
@@ -164,7 +164,7 @@ class EventsRelay:
                         call.code().name, call.details() or "", pushback_s(call) or None
                     ) from error
             else:
-                return respond
+                return response
             self._closed.wait(wait_s)
             way = self._find()
         raise RelayError(

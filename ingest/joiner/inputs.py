@@ -112,22 +112,24 @@ class _Partition:
         reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
-    def hear(self, respond: _Poll) -> None:
+    def hear(self, response: _Poll) -> None:
         """Record a poll's time and whether it returned records."""
-        passed_s, self.responded_s = respond.responded_s - self.responded_s, respond.responded_s
+        passed_s, self.responded_s = response.responded_s - self.responded_s, response.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
             length_us = int(passed_s * 1e6)
-            self.pauses.append(_Pause(length_us, max(self.newest_us, respond.taken_us) + length_us))
-        if respond.chunk.is_quiet:
-            self.vouched_us = respond.taken_us
+            self.pauses.append(
+                _Pause(length_us, max(self.newest_us, response.taken_us) + length_us)
+            )
+        if response.chunk.is_quiet:
+            self.vouched_us = response.taken_us
             if self.quiet_from_s is None:
                 self.quiet_from_s = self.listened_s
         else:
-            self.next, self.quiet_from_s = respond.chunk, None
+            self.next, self.quiet_from_s = response.chunk, None
         for pause in self.pauses:
             if pause.until_s is None and (
-                respond.chunk.is_quiet or self.newest_us >= pause.past_us
+                response.chunk.is_quiet or self.newest_us >= pause.past_us
             ):
                 pause.until_s = self.listened_s + _AGAIN_S
         self.pauses = [

@@ -115,7 +115,7 @@ class Joiner:
         acted, touched = self._act(actions) if actions is not None else (None, _NONE)
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
-        counters = [] if self.spec.tallied is None else self._counter(rows, new, touched)
+        counters = [] if self.spec.tallied is None else self._count(rows, new, touched)
         # Windows include their end, and more records may still arrive at the watermark itself.
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         self.watermark_us = max(
@@ -280,7 +280,7 @@ class Joiner:
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
 
-    def _counter(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
+    def _count(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
         """Build the records that update count features, for new impressions and new actions."""
         table, counters = self._entries, []
         is_used = ~self._is_unused(new)

@@ -56,7 +56,7 @@ class UnusableMessage(NamedTuple):
 class _Request:
     """A request to the schema registry, with its start time. `again_s` is when to retry it after a failure."""
 
-    respond: Future[Any]
+    response: Future[Any]
     requested_s: float
     requested_us: int
     again_s: float | None = None
@@ -81,10 +81,10 @@ class SchemaCache:
 
     def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        respond = _begun(self._client.check_connection)
-        if not wait([respond], _MOST_S).done:
+        response = _begun(self._client.check_connection)
+        if not wait([response], _MOST_S).done:
             raise self._silence()
-        respond.result()
+        response.result()
 
     def decoder(
         self, schema_id: SchemaId, members: Collection[str] | None, written_us: int | None
@@ -125,8 +125,8 @@ class SchemaCache:
         question = self._question(schema_id)
         left_s = max(0.0, question.requested_s + _POLL_S - self._clock.monotonic_s())
         try:
-            if wait([question.respond], left_s).done:
-                schema: Schema | None = question.respond.result()
+            if wait([question.response], left_s).done:
+                schema: Schema | None = question.response.result()
             elif self._clock.monotonic_s() > question.requested_s + _MOST_S:
                 raise self._silence()
             else:
@@ -151,8 +151,8 @@ class SchemaCache:
             last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
                 now_us = self._clock.now_us()
-                respond = _begun(partial(self._client.schema, schema_id))
-                last = self._questions[schema_id] = _Request(respond, now_s, now_us)
+                response = _begun(partial(self._client.schema, schema_id))
+                last = self._questions[schema_id] = _Request(response, now_s, now_us)
             return last
 
     def _decoder(
@@ -185,16 +185,16 @@ class SchemaCache:
 
 
 def _begun(ask: Callable[[], Any]) -> Future[Any]:
-    respond: Future[Any] = Future()
+    response: Future[Any] = Future()
 
     def run() -> None:
         try:
-            respond.set_result(ask())
+            response.set_result(ask())
         except Exception as error:  # noqa: BLE001  # re-raised when the result is read
-            respond.set_exception(error)
+            response.set_exception(error)
 
     threading.Thread(target=run, name="registry", daemon=True).start()
-    return respond
+    return response
 
 
 def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:

@@ -51,7 +51,7 @@ class Frame:
 
     position, size, schema_at: The frame's byte range in the segment, and the position of its schema frame.
     offset: The offset of its first record, or of the next record if it has none.
-    durable: How many bytes of the segment were durable when the frame was written. `record` is msgpack.
+    durable: How many bytes of the segment were durable when the frame was written. `note` is msgpack.
     """
 
     kind: int
@@ -62,7 +62,7 @@ class Frame:
     durable: int
     written_us: int
     schema_at: int
-    record: memoryview
+    note: memoryview
     body: memoryview
 
     @property
@@ -76,13 +76,13 @@ def encode_frame(
     offset: int,
     durable: int,
     written_us: int,
-    record: bytes,
+    note: bytes,
     records: int = 0,
     schema_at: int = 0,
     body: bytes | memoryview = b"",
 ) -> bytes:
     """Serialize a frame. See Frame for the arguments."""
-    note_bytes = record + bytes(-len(record) % ALIGNMENT)
+    note_bytes = note + bytes(-len(note) % ALIGNMENT)
     content = b"".join([note_bytes, body, bytes(-len(body) % ALIGNMENT)])
     header = _HEADER.pack(
         MAGIC,
@@ -90,7 +90,7 @@ def encode_frame(
         kind,
         0,
         records,
-        len(record),
+        len(note),
         HEADER_BYTES + len(content),
         offset,
         durable,

@@ -95,7 +95,7 @@ def _take(tail: Tail, frame: Frame) -> None:
         tail.identity = start.identity
         tail.producers.update(start.producers)
     elif frame.kind == FrameKind.RECORDS:
-        for name, sequence in msgpack.unpackb(frame.record):
+        for name, sequence in msgpack.unpackb(frame.note):
             tail.producers[name] = Producer(sequence, frame.written_us)
         if frame.position - tail.indexed_at >= INDEXED_BYTES:
             tail.index += index_entry(frame.offset, frame.position)

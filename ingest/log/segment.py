@@ -92,7 +92,7 @@ def encode_start(
         offset=offset,
         durable=0,
         written_us=written_us,
-        record=msgpack.packb([identity, known]),
+        note=msgpack.packb([identity, known]),
     )
 
 
@@ -109,7 +109,7 @@ def read_start(segment: Segment) -> Start:
 
 
 def start_of(frame: Frame) -> Start:
-    identity, known = msgpack.unpackb(frame.record)
+    identity, known = msgpack.unpackb(frame.note)
     producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in known}
     return Start(identity, producers, frame.written_us, frame.size)
 

@@ -235,8 +235,8 @@ class FileSource:
                 self._all = self._listed()
                 continue
             return named, notes + more
-        record = "files are being renamed or deleted faster than they can be identified; restart the job later"
-        return {name: file for name, file in (self._files or {}).items() if name in known}, [record]
+        note = "files are being renamed or deleted faster than they can be identified; restart the job later"
+        return {name: file for name, file in (self._files or {}).items() if name in known}, [note]
 
     def _is_empty(self, file: DataFile) -> bool:
         """Return whether a file has no records yet. A header alone cannot identify a file."""

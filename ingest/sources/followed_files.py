@@ -77,7 +77,7 @@ class FollowedFiles(FileSource):
         """
         with self._naming:
             self._refresh()
-            notes = [record for record in super().recognise(known) if record not in self._reported]
+            notes = [note for note in super().recognise(known) if note not in self._reported]
             self._reported.update(notes)
             return notes
 

@@ -131,10 +131,10 @@ class StagedSource:
                 by_stage[stage].append(own)
         self._has_gone_over |= bool(by_stage["live"])
         return [
-            record
+            note
             for stage, names in by_stage.items()
             if names
-            for record in recognise(self._sources[stage], names)
+            for note in recognise(self._sources[stage], names)
         ]
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:

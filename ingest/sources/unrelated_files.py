@@ -95,8 +95,8 @@ class RelatedFilesReader:
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
         }
         whole = pa.RecordBatch.from_pydict(columns)
-        if record := self._record(file, absent):
-            whole = whole.replace_schema_metadata({_NOTE: record.encode()})
+        if note := self._record(file, absent):
+            whole = whole.replace_schema_metadata({_NOTE: note.encode()})
         return replace(chunk, columns=whole)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
@@ -123,10 +123,10 @@ class RelatedFilesReader:
         if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
             self._skip(file, begin)
             return None
-        record = self._record(file, absent)
-        if record and record not in _reported:
-            _reported.add(record)
-            logger.warning("%s", record)
+        note = self._record(file, absent)
+        if note and note not in _reported:
+            _reported.add(note)
+            logger.warning("%s", note)
         return first
 
     def _absent(self, chunk: EventChunk) -> tuple[str, ...]:
@@ -193,12 +193,12 @@ class RelatedFilesReader:
 
     def _record(self, file: DataFile, absent: tuple[str, ...]) -> str:
         """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
-        times, record = self._renamed.get(absent, (0, ""))
+        times, note = self._renamed.get(absent, (0, ""))
         # Thousands of old files may lack a column, so reopen exponentially fewer of them.
-        if not record and (times < _LOOKS or not times & (times - 1)):
-            record = self._renamed_in(file, absent)
-        self._renamed[absent] = (times + 1, record)
-        return record
+        if not note and (times < _LOOKS or not times & (times - 1)):
+            note = self._renamed_in(file, absent)
+        self._renamed[absent] = (times + 1, note)
+        return note
 
     def _renamed_in(self, file: DataFile, absent: tuple[str, ...]) -> str:
         part, given = self._log(), path_values(file.path)
@@ -270,9 +270,9 @@ def note_of(head: EventChunk) -> str | None:
     found = (head.columns.schema.metadata or {}).get(_NOTE)
     if found is None:
         return None
-    record = found.decode()
-    _reported.add(record)
-    return record
+    note = found.decode()
+    _reported.add(note)
+    return note
 
 
 def _likely_name(name: str, others: Sequence[str]) -> str | None:

@@ -59,4 +59,4 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
 def data_notes(job: LoadedJob, examples: ExampleSpec, source: Source) -> list[str]:
     """Return one-line warnings about the first records."""
     preview = DataPreview(job, examples, list(first_records(source)), source)
-    return [record for check in _CHECKS for record in check(preview)]
+    return [note for check in _CHECKS for note in check(preview)]

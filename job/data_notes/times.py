@@ -52,9 +52,9 @@ def check(poll: DataPreview) -> Iterator[str]:
     if poll.job.settings.event_time is None or not isinstance(spec, EventTimeSpec):
         return
     for head in poll.heads:
-        record = _record(spec, head.columns)
-        if record is not None:
-            yield record
+        note = _record(spec, head.columns)
+        if note is not None:
+            yield note
             return
 
 

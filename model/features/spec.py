@@ -148,7 +148,7 @@ class FeatureSpec:
         return bool(self.enrichers)
 
     @property
-    def counts_counters(self) -> bool:
+    def counts_actions(self) -> bool:
         """Whether views and actions update state on arrival, without waiting for labeled examples."""
         return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 

@@ -87,7 +87,7 @@ def pulled_response(pulled: Pulled) -> bytes:
 
 
 def read_pulled_response(data: bytes) -> Pulled:
-    message = _respond(data, MessageKind.PULLED)
+    message = _read_response(data, MessageKind.PULLED)
     with message.reading(3) as head:
         rows: dict[str, arrays.F32] = {}
         for entry in head.entries("tables", 3):
@@ -176,7 +176,7 @@ def receipt_response(receipt: PushReceipt) -> bytes:
 
 
 def read_receipt_response(data: bytes) -> PushReceipt:
-    with _respond(data, MessageKind.RECEIPT).reading(3) as head:
+    with _read_response(data, MessageKind.RECEIPT).reading(3) as head:
         return PushReceipt(head.flag(), head.integer(), head.integer())
 
 
@@ -195,7 +195,7 @@ def fenced_response() -> bytes:
 
 
 def read_fenced_response(data: bytes) -> None:
-    with _respond(data, MessageKind.FENCED).reading(0):
+    with _read_response(data, MessageKind.FENCED).reading(0):
         pass
 
 
@@ -214,7 +214,7 @@ def positions_response(positions: Positions) -> bytes:
 
 
 def read_positions_response(data: bytes) -> Positions:
-    with _respond(data, MessageKind.REACHED).reading(1) as head:
+    with _read_response(data, MessageKind.REACHED).reading(1) as head:
         return _numbers(head, "positions")
 
 
@@ -253,7 +253,7 @@ def window_response(window: Window | None) -> bytes:
 
 
 def read_window_response(data: bytes) -> Window | None:
-    with _respond(data, MessageKind.WINDOW).reading(1) as head:
+    with _read_response(data, MessageKind.WINDOW).reading(1) as head:
         one = head.optional_inner("window")
         if one is None:
             return None
@@ -304,7 +304,7 @@ def block_response(n_bytes: int) -> bytes:
 
 
 def read_block_response(data: bytes) -> int:
-    with _respond(data, MessageKind.BLOCK).reading(1) as head:
+    with _read_response(data, MessageKind.BLOCK).reading(1) as head:
         return head.integer()
 
 
@@ -314,7 +314,7 @@ def rejection(error: PsError) -> bytes:
     return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
 
 
-def _respond(data: bytes, kind: MessageKind) -> Message:
+def _read_response(data: bytes, kind: MessageKind) -> Message:
     """Parse a response, or raise the error that was sent instead."""
     message = Message(data, kind, MessageKind.REJECTION)
     if message.kind is not MessageKind.REJECTION:

@@ -97,7 +97,7 @@ class PushStream:
         try:
             for respond in self._call:
                 self._heard()
-                self._settle(respond)
+                self._settle(response)
         except grpc.RpcError as error:
             self.end(self._named(error))
         except PsError as error:
@@ -107,9 +107,9 @@ class PushStream:
                 CorruptMessageError("the shard closed the push stream without reporting an error")
             )
 
-    def _settle(self, respond: bytes) -> None:
+    def _settle(self, response: bytes) -> None:
         """Deliver a response to the oldest pending push, or raise the shard's error."""
-        receipt = read_receipt_response(respond)
+        receipt = read_receipt_response(response)
         with self._changing:
             if not self._in_flight:
                 if self._over:

@@ -176,13 +176,13 @@ class RemoteShard:
     def collect(self, call: Any) -> bytes:
         """Wait for an in-flight call and return its response bytes."""
         try:
-            respond: bytes = call.result()
+            response: bytes = call.result()
         except grpc.RpcError as error:
             raise self._named(error) from error
         except grpc.FutureCancelledError as error:
             raise self._gone("this handle was closed") from error
         self._responded()
-        return respond
+        return response
 
     def _begin(self, method: Any, request: bytes) -> Any:
         try:

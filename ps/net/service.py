@@ -94,11 +94,11 @@ class DataService:
             try:
                 requested, push = messages.read_push_request(request)
                 self._check(requested, "push")
-                respond = messages.receipt_response(self._data.push(push))
+                response = messages.receipt_response(self._data.push(push))
             except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
                 yield _rejection("push", error)
                 return
-            yield respond
+            yield response
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Reject future pushes from former owners of the given partitions."""

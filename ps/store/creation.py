@@ -58,8 +58,8 @@ class ExclusiveCreation:
     def create(self, name: str, path: str, data: bytes) -> bool:
         """Create a file, or return False if it exists with other data. Raises StoreUnavailableError."""
         if self._heeds_condition:
-            respond = self._put_if_new(name, path, data)
-            return respond is _PutResult.WRITTEN or self._holds(name, path, data)
+            response = self._put_if_new(name, path, data)
+            return response is _PutResult.WRITTEN or self._holds(name, path, data)
         began_s = self._clock.monotonic_s()
         if self._remote.call(name, "written", lambda: self._remote.exists(path)):
             return self._holds(name, path, data)
@@ -81,12 +81,12 @@ class ExclusiveCreation:
         """Return whether the store supports conditional writes, tested by writing the same file repeatedly."""
         before = None
         for _ in range(_MOST_ATTEMPTS):
-            respond = self._put_if_new(name, path, data)
-            if respond is _PutResult.EXISTS:
+            response = self._put_if_new(name, path, data)
+            if response is _PutResult.EXISTS:
                 return True
-            if respond is before:
+            if response is before:
                 break
-            before = respond
+            before = response
         return False
 
     def _put_if_new(self, name: str, path: str, data: bytes) -> _PutResult:

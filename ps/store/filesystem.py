@@ -242,13 +242,13 @@ _ADVICE = {
 
 def http_status(error: BaseException) -> int | None:
     """Return the HTTP status of an S3 error, or None if there was no response."""
-    status = _respond(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
+    status = _error_response(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
     return status if isinstance(status, int) else None
 
 
 def error_code(error: BaseException) -> str | None:
     """Return an S3 error's code, such as NoSuchBucket, or None if the server sent none."""
-    code = _respond(error).get("Error", {}).get("Code")
+    code = _error_response(error).get("Error", {}).get("Code")
     return code if isinstance(code, str) and not code.isdecimal() else None
 
 
@@ -257,7 +257,7 @@ def advice(code: str | None) -> str | None:
     return _ADVICE.get(code or "")
 
 
-def _respond(error: BaseException) -> dict[str, Any]:
+def _error_response(error: BaseException) -> dict[str, Any]:
     """Return botocore's parsed response, which s3fs wraps in an OSError."""
     found = getattr(error.__cause__, "response", None)
     return found if isinstance(found, dict) else {}

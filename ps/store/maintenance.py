@@ -342,7 +342,7 @@ class Maintenance:
             ages=self._ages,
             dry_run=dry_run,
         )
-        self._report_of_doubt(found.doubtful)
+        self._warn_about_doubt(found.doubtful)
         if not dry_run:
             self.stored.count(self._location)
             self._report_kept()
@@ -352,7 +352,7 @@ class Maintenance:
         if self._on_kept is not None:
             self._on_kept(oldest(self._catalog.positions()))
 
-    def _report_of_doubt(self, doubtful: int) -> None:
+    def _warn_about_doubt(self, doubtful: int) -> None:
         """Warn if old checkpoints are kept because their age is uncertain, unless this was already logged."""
         if doubtful and not self._is_doubt_reported:
             logger.warning(

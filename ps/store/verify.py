@@ -101,7 +101,7 @@ def verify(
     manifests = inventory.oldest_first() if only is None else [catalog.read(only)]
     verification = _Verification(location, inventory, on_progress)
     if only is None:
-        verification.record_records()
+        verification.count_records()
         files = {block_name(*key): size for key, size in inventory.blocks.items()}
         files |= {base_name(*key): size for key, size in inventory.bases.items()}
     else:
@@ -140,7 +140,7 @@ class _Verification:
     problems: dict[str, str] = field(default_factory=dict)
     follows: dict[tuple[int, Cursor], Cursor] = field(default_factory=dict)
 
-    def record_records(self) -> None:
+    def count_records(self) -> None:
         """Verify the store's small files, and record the errors in its manifests and snapshots."""
         self.problems |= self.inventory.faults
         for info in (

@@ -141,8 +141,8 @@ class PredictClient(ServiceClient):
         self, request: pb.PredictRequest, *, timeout_s: float | None = None
     ) -> pb.PredictResponse:
         """Send a prebuilt request (serving.requests) and return the raw response. Raises like predict()."""
-        respond: pb.PredictResponse = self._call("Predict", request, timeout_s)
-        return respond
+        response: pb.PredictResponse = self._call("Predict", request, timeout_s)
+        return response
 
     def explain(
         self,
@@ -167,10 +167,10 @@ class PredictClient(ServiceClient):
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""
-        respond: pb.GetModelResponse = self._call(
+        response: pb.GetModelResponse = self._call(
             "GetModel", pb.GetModelRequest(model=model), timeout_s
         )
-        return respond
+        return response
 
     def _predict(
         self,

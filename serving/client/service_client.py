@@ -151,13 +151,13 @@ class ServiceClient:
         """Wait for the response to a request from _begin(), trying other servers if needed."""
         if begun.call is not None:
             try:
-                respond = self._race(begun, self._hedge_after_s or self._timeout_s)
+                response = self._race(begun, self._hedge_after_s or self._timeout_s)
             except FAILOVER_ERRORS:
                 if self._left_s(begun.deadline_s) <= 0.0:
                     raise
             else:
                 self._budget.responded()
-                return respond
+                return response
         return self._request_in_turn(begun.method, begun.request, begun.deadline_s)
 
     def _request_in_turn(self, method: str, request: object, deadline_s: float) -> Any:
@@ -168,7 +168,7 @@ class ServiceClient:
             servers = self._roster.in_turn()
             for server in servers:
                 try:
-                    respond = self._request(server, servers, method, request, deadline_s)
+                    response = self._request(server, servers, method, request, deadline_s)
                 except FAILOVER_ERRORS as error:
                     failure = error
                     is_any_busy |= isinstance(error, BusyError)
@@ -176,7 +176,7 @@ class ServiceClient:
                         raise
                 else:
                     self._budget.responded()
-                    return respond
+                    return response
             rounds += 1
             # New servers may have appeared since the list was last refreshed successfully.
             is_outdated = self._roster.is_outdated
@@ -218,8 +218,8 @@ class ServiceClient:
         assert begun.server is not None  # noqa: S101  # there is a call
         requested, winner = {begun.call: begun.server}, None
         try:
-            winner, respond = self._first_response(begun, hedge_after_s, requested)
-            return respond
+            winner, response = self._first_response(begun, hedge_after_s, requested)
+            return response
         finally:
             for call, server in requested.items():
                 server.settle(call, used=call is winner)
@@ -260,10 +260,10 @@ class ServiceClient:
         target = requested[begun.call].target
         raise failure or PredictTimeoutError("no response within the deadline", target)
 
-    def _accepted(self, respond: Any, server: Upstream) -> Any:
+    def _accepted(self, response: Any, server: Upstream) -> Any:
         """Return the response if it is usable, or raise NoReplicaError to try another server."""
         del server
-        return respond
+        return response
 
     def _left_s(self, deadline_s: float) -> float:
         return max(deadline_s - self._clock.monotonic_s(), 0.0)

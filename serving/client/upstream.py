@@ -285,8 +285,8 @@ class Upstream:
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():
             try:
-                for respond in stub.Watch(wanted, wait_for_ready=True):
-                    self._record(serving=respond.status == health_pb2.HealthCheckResponse.SERVING)
+                for response in stub.Watch(wanted, wait_for_ready=True):
+                    self._record(serving=response.status == health_pb2.HealthCheckResponse.SERVING)
             except grpc.RpcError as error:
                 call: Any = error
                 if call.code() is grpc.StatusCode.UNIMPLEMENTED:

@@ -82,15 +82,15 @@ class ForkClient:
         try:
             channel.send(sys.path)
             channel.send(self._spec)
-            respond = channel.receive()[0]
+            response = channel.receive()[0]
         except (OSError, EOFError) as error:
-            respond = StartFailed(f"the fork server exited immediately ({error})")
+            response = StartFailed(f"the fork server exited immediately ({error})")
         except Exception as error:  # noqa: BLE001  # whatever pickle raises for what it cannot take
-            respond = StartFailed(f"{type(error).__name__}: {error}")
-        if isinstance(respond, StartFailed):
+            response = StartFailed(f"{type(error).__name__}: {error}")
+        if isinstance(response, StartFailed):
             self._forget()
             raise ServerStartError(
-                f"cannot start the serving processes: {respond.reason}. Custom feature functions must be "
+                f"cannot start the serving processes: {response.reason}. Custom feature functions must be "
                 "defined in an importable module, not in the main script; otherwise set "
                 "serve.processes: 1"
             )

@@ -37,13 +37,13 @@ def predict_over_http(
     def predict(call: HttpCall) -> plain.PredictResponse:
         request = _predict_message(decoded_json(_PREDICT, call.body), config.max_candidates)
         model, read = router.decode(request.SerializeToString(deterministic=True))
-        respond = pb.PredictResponse.FromString(model.predict(read, call))
-        return plain.PredictResponse(**_prediction(respond))
+        response = pb.PredictResponse.FromString(model.predict(read, call))
+        return plain.PredictResponse(**_prediction(response))
 
     def recommend(call: HttpCall) -> plain.RecommendResponse:
-        respond = router.recommend(_recommend_message(decoded_json(_RECOMMEND, call.body)), call)
-        found = _prediction(respond.prediction)
-        return plain.RecommendResponse(**found, items=list(respond.items), among=respond.among)
+        response = router.recommend(_recommend_message(decoded_json(_RECOMMEND, call.body)), call)
+        found = _prediction(response.prediction)
+        return plain.RecommendResponse(**found, items=list(response.items), among=response.among)
 
     def describe(call: HttpCall) -> plain.ModelResponse:
         return _model(router.describe(call.parameters.get("model", "")))
@@ -167,20 +167,20 @@ def _set_shared(
         request.event_ts_us = requested.event_ts_us
 
 
-def _prediction(respond: pb.PredictResponse) -> dict[str, Any]:
+def _prediction(response: pb.PredictResponse) -> dict[str, Any]:
     """Return the fields of a JSON PredictResponse."""
     return {
-        "probabilities": respond.probabilities[:],
-        "request_id": respond.request_id,
-        "model": respond.model,
-        "loss": respond.loss or LOGISTIC.name,
-        "staleness_s": respond.staleness_s,
-        "newest_event_ts_us": respond.newest_event_ts_us,
-        "version": _version(respond.version),
-        "unknown_fids": dict(respond.unknown_fids),
-        "heads": {head.name: head.scores[:] for head in respond.heads},
-        "choices": [plain.Choice(c.candidate, c.score, c.propensity) for c in respond.choices],
-        "deviations": respond.deviations[:],
+        "probabilities": response.probabilities[:],
+        "request_id": response.request_id,
+        "model": response.model,
+        "loss": response.loss or LOGISTIC.name,
+        "staleness_s": response.staleness_s,
+        "newest_event_ts_us": response.newest_event_ts_us,
+        "version": _version(response.version),
+        "unknown_fids": dict(response.unknown_fids),
+        "heads": {head.name: head.scores[:] for head in response.heads},
+        "choices": [plain.Choice(c.candidate, c.score, c.propensity) for c in response.choices],
+        "deviations": response.deviations[:],
     }
 
 
@@ -192,18 +192,18 @@ def _version(version: pb.ModelVersion) -> plain.ModelVersion:
     return plain.ModelVersion(version.model, shards)
 
 
-def _model(respond: pb.GetModelResponse) -> plain.ModelResponse:
+def _model(response: pb.GetModelResponse) -> plain.ModelResponse:
     return plain.ModelResponse(
-        respond.name,
-        respond.ready,
-        respond.rows,
-        respond.staleness_s,
-        respond.newest_event_ts_us,
-        _version(respond.version),
-        respond.max_candidates,
+        response.name,
+        response.ready,
+        response.rows,
+        response.staleness_s,
+        response.newest_event_ts_us,
+        _version(response.version),
+        response.max_candidates,
         [
             plain.Feature(one.name, one.kind, one.multi_valued, one.required, one.size)
-            for one in respond.features
+            for one in response.features
         ],
-        [plain.Arm(one.name, one.label, one.share) for one in respond.models],
+        [plain.Arm(one.name, one.label, one.share) for one in response.models],
     )

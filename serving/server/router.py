@@ -106,13 +106,13 @@ class ModelRouter:
         """Describe the model `requested` (default: the live one), and list all models with their shares."""
         models = self._models
         found = models.find(requested)
-        respond = models.live.describe(requested) if found is None else found.describe()
+        response = models.live.describe(requested) if found is None else found.describe()
         shares = {name: models.split.shares.get(name, 0.0) for name in models.by_name}
         shares[models.live.name] = 1.0 - sum(models.split.shares.values())
         for name in sorted(shares, key=lambda name: name != models.live.name):
             label = LIVE if name == models.live.name else CANDIDATE
-            respond.models.add(name=name, label=label, share=shares[name])
-        return respond
+            response.models.add(name=name, label=label, share=shares[name])
+        return response
 
 
 def _unnamed(request: Request) -> Request:

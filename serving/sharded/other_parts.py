@@ -99,11 +99,13 @@ class OtherParts:
         versions = [held.version]
         for part, client, there, begun in requested:
             try:
-                respond = client.finish(begun)
+                response = client.finish(begun)
             except PredictError as error:
                 raise _away(client, error) from error
-            versions.append(respond.version)
-            for name, weights, missing in zip(there, respond.weights, respond.unknown, strict=True):
+            versions.append(response.version)
+            for name, weights, missing in zip(
+                there, response.weights, response.unknown, strict=True
+            ):
                 route, into = routes[name], rows[name]
                 if len(weights) != there[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(

@@ -82,19 +82,19 @@ class PartClient(ServiceClient):
 
     def finish(self, begun: BegunCall) -> PartRows:
         """Wait for a read that begin() started, and return its rows. Raises PredictError."""
-        respond: pb.ReadRowsResponse = self._finish(begun)
+        response: pb.ReadRowsResponse = self._finish(begun)
         return PartRows(
-            [rows.weights for rows in respond.tables],
-            [rows.unknown for rows in respond.tables],
-            self._version(respond.version),
+            [rows.weights for rows in response.tables],
+            [rows.unknown for rows in response.tables],
+            self._version(response.version),
         )
 
-    def _accepted(self, respond: Any, server: Upstream) -> Any:
-        why = self._rule.rejection(self._version(respond.version))
+    def _accepted(self, response: Any, server: Upstream) -> Any:
+        why = self._rule.rejection(self._version(response.version))
         if why is not None:
             server.bench()
             raise NoReplicaError(why, server.target)
-        return respond
+        return response
 
     def _version(self, message: pb.HeldVersion) -> ModelVersion:
         """Convert a version message, returning the same object for equal versions."""

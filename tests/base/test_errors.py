@@ -39,7 +39,9 @@ _FACTS: dict[str, Any] = {
     "list[str]": ["one", "two"],
     "Sequence[str]": ["one", "two"],
     "Sequence[NodeFault]": [trilith.cluster.errors.NodeFault("one (10.0.0.1)", "is wrong")],
-    "Sequence[Problem]": [trilith.job.errors.Problem("job.yaml", 3, "train", "is wrong")],
+    "Sequence[JobFileProblem]": [
+        trilith.job.errors.JobFileProblem("job.yaml", 3, "train", "is wrong")
+    ],
     "Sequence[SourceError]": [trilith.ingest.errors.SourceError("a.csv", 3, "is torn")],
     "str | None": "text",
     "int | None": 7,

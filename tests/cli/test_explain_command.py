@@ -45,7 +45,7 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
     target = server.wait_for(r"serving recipes on (\S+:\d+)")[1]
     with PredictClient(target, timeout_s=60.0) as client:
         context: dict[str, FeatureValue] = {"reader": "anna", "device": "phone", "minutes": 20}
-        respond = client.predict(context, [{"recipe": "r01", "diets": ["vegan", "low-carb"]}])
+        response = client.predict(context, [{"recipe": "r01", "diets": ["vegan", "low-carb"]}])
     for found in (
         explained("-c", EXAMPLE, "--store", store),
         explained("-c", EXAMPLE, "--target", target),
@@ -53,7 +53,7 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
         total = found["baseline"] + sum(one["contribution"] for one in found["contributions"])
         assert total == pytest.approx(found["logit"], abs=1e-5)
         assert found["probability"] == pytest.approx(1 / (1 + math.exp(-total)), abs=1e-5)
-        assert found["probability"] == pytest.approx(float(respond.probabilities[0]), abs=1e-6)
+        assert found["probability"] == pytest.approx(float(response.probabilities[0]), abs=1e-6)
         values = {one["feature"]: one["value"] for one in found["contributions"]}
         assert values["reader_x_diet"] == "anna × vegan|low-carb"
         assert len(values) == 9

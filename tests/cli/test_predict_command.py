@@ -60,10 +60,10 @@ def test_the_answer_as_json(target: str) -> None:
         "-t", target, "-x", "user_id=3", "-c", "item_id=1", "-c", "item_id=2", "--json"
     )
     assert result.exit_code == 0, result.output
-    respond = json.loads(result.output)
-    assert len(respond["probabilities"]) == 2
-    assert all(0.0 < probability < 1.0 for probability in respond["probabilities"])
-    assert respond["staleness_s"] >= 0
+    response = json.loads(result.output)
+    assert len(response["probabilities"]) == 2
+    assert all(0.0 < probability < 1.0 for probability in response["probabilities"])
+    assert response["staleness_s"] >= 0
 
 
 def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path) -> None:

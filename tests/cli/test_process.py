@@ -42,8 +42,8 @@ def test_serve_answers_until_it_is_stopped(
         process.wait_for("end of stream")
     with PredictClient(target, timeout_s=60.0) as client:
         until(lambda: client.get_model().ready, "the model is complete")
-        respond = client.predict({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
-    assert len(respond.probabilities) == 2
+        response = client.predict({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
+    assert len(response.probabilities) == 2
     code, _, err = process.end(number)
     assert code == 0
     assert "small: stopped" in err

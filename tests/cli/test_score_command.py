@@ -95,8 +95,8 @@ def test_a_server_and_its_store_give_the_same(
     shown_with = {**shown, "diets": record["diets"].split(";")}
     with PredictClient(target, timeout_s=60.0) as client:
         context = {name: record[name] for name in ("reader", "device")}
-        respond = client.predict(context, [shown_with], event_ts_us=at_us)
-    assert abs(float(respond.probabilities[0]) - expected[7]) <= 1e-6
+        response = client.predict(context, [shown_with], event_ts_us=at_us)
+    assert abs(float(response.probabilities[0]) - expected[7]) <= 1e-6
 
 
 def test_kept_text_is_no_formula_in_csv_and_unchanged_elsewhere(

@@ -251,7 +251,7 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "reported"),
     [
         ([], "needs a checkpoint store"),
         (["--frozen"], "--wait is only for training"),

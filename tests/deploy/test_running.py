@@ -37,9 +37,9 @@ def site(built, tmp_path):
 
 
 def ask(machine, port: int = 8080) -> dict:
-    respond = machine.web("predict", port).unchecked("/v1/predict", ASKED)
-    assert respond.status == 200, respond.body
-    return respond.body
+    response = machine.web("predict", port).unchecked("/v1/predict", ASKED)
+    assert response.status == 200, response.body
+    return response.body
 
 
 def teach(container, item: str, machine=None, port: int = 8080) -> None:
@@ -47,17 +47,17 @@ def teach(container, item: str, machine=None, port: int = 8080) -> None:
     machine = machine or container.machine
 
     def is_first() -> bool:
-        respond = ask(machine, port)
-        click = {"request_id": respond["request_id"], "item": item}
+        response = ask(machine, port)
+        click = {"request_id": response["request_id"], "item": item}
         assert machine.web("events", port).unchecked("/v1/feedback", click).status == 200
-        return best(respond) == item
+        return best(response) == item
 
     container.until(is_first)
 
 
-def best(respond: dict) -> str | None:
+def best(response: dict) -> str | None:
     """None: neither is far ahead, as no model that has learned nothing has it."""
-    lamp, chair = respond["probabilities"]
+    lamp, chair = response["probabilities"]
     return "lamp" if lamp > chair + 0.1 else "chair" if chair > lamp + 0.1 else None
 
 

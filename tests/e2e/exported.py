@@ -49,14 +49,14 @@ def check_export(job) -> None:
     result = export(job, "--format", "onnx", "--job", job)
     assert result.exit_code == 0, result.output
     predictor, examples = stored(job).predictor(SystemClock()), [*records(40), *STRANGERS]
-    respond = predictor.predict(query(predictor, {}, examples))
-    known = {} if respond.known is None else respond.known.columns()
+    response = predictor.predict(query(predictor, {}, examples))
+    known = {} if response.known is None else response.known.columns()
     filled_in = pa.table(
         {**known, "event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
     ).to_pylist()
     predict = exported_predict(job)
     examples = [one | more for one, more in zip(examples, filled_in, strict=True)]
-    expected = np.stack([*respond.heads.values()] or [respond.probabilities], axis=1)
+    expected = np.stack([*response.heads.values()] or [response.probabilities], axis=1)
     print(f"largest difference {np.abs(predict(examples) - expected).max():.1e}")
     assert expected.std(axis=0).min() > 0.005
     np.testing.assert_allclose(predict(examples), expected, rtol=0, atol=1e-5)

@@ -54,7 +54,7 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
     def watch(self: Predictor, batch: Batch) -> Prediction:
         # A server tries its model out while it answers the first requests.
         if all(
-            frame.f_code.co_name != "rehearse"
+            frame.f_code.co_name != "warm_up_model"
             for frame, _ in traceback.walk_stack(inspect.currentframe())
         ):
             responded.append(batch)

@@ -78,13 +78,13 @@ def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
             for _ in range(200):
                 items = rng.sample(range(1, 7), 4)
                 now_us = clock.now_us()
-                respond = predict.predict(
+                response = predict.predict(
                     {"user_id": 7}, [{"item_id": item} for item in items], event_ts_us=now_us
                 )
-                best = respond.probabilities.argsort(kind="stable")[::-1][:3]
+                best = response.probabilities.argsort(kind="stable")[::-1][:3]
                 shown += len(best)
                 if 1 in [items[place] for place in best]:
-                    action = {"request_id": respond.request_id, "item": 1, "action": "click"}
+                    action = {"request_id": response.request_id, "item": 1, "action": "click"}
                     events.append("actions", {**action, "event_ts_us": now_us + 1_000})
                 pause.wait(0.005)
             events.flush()
@@ -144,8 +144,8 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
         ):
             clicks, now_us = [], SystemClock().now_us()
             for _ in range(50):
-                respond = predict.predict({"user_id": 7}, TWO, event_ts_us=now_us)
-                click = {"request_id": respond.request_id, "item": 1, "action": "click"}
+                response = predict.predict({"user_id": 7}, TWO, event_ts_us=now_us)
+                click = {"request_id": response.request_id, "item": 1, "action": "click"}
                 clicks.append({**click, "event_ts_us": now_us + 1_000})
             produce(servers, "actions", [json.dumps(click).encode() for click in clicks])
             wait_learned(100)

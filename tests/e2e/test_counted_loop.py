@@ -96,13 +96,13 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
                 now_us = clock.now_us()
                 candidates: list[dict[str, Any]] = [{"item_id": item} for item in items]
                 candidates[0] |= {GIVEN: 0.1} if number % 10 == 0 else {}
-                respond = predict.predict({"user_id": user}, candidates, event_ts_us=now_us)
+                response = predict.predict({"user_id": user}, candidates, event_ts_us=now_us)
                 own = responded[-1].dense[:, -len(names) :]
                 assert (own[0, names.index(GIVEN)] == np.float32(0.1)) == (number % 10 == 0)
-                best = np.argsort(-respond.probabilities, kind="stable")[:SHOWN]
-                served |= {(respond.request_id, items[at]): own[at].tobytes() for at in best}
+                best = np.argsort(-response.probabilities, kind="stable")[:SHOWN]
+                served |= {(response.request_id, items[at]): own[at].tobytes() for at in best}
                 click = {
-                    "request_id": respond.request_id,
+                    "request_id": response.request_id,
                     "item": items[best[0]],
                     "action": "click",
                 }
@@ -145,9 +145,9 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
             EventsClient(run.events_address) as events,
         ):
             for _ in range(10):
-                respond = predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+                response = predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
                 for _ in range(2):  # it counts once
-                    click = {"request_id": respond.request_id, "item": 2, "action": "click"}
+                    click = {"request_id": response.request_id, "item": 2, "action": "click"}
                     events.append("actions", click)
             events.flush()
             until(lambda: counted(predictors[-1]) == (20, 10), "all is counted")
@@ -197,10 +197,10 @@ def test_histories_and_attributes_are_learned_from_as_they_were_served(
                 "price": rng.random(),
                 "look": rng.random(3),
             }
-            respond = client.predict({"user_id": int(rng.integers(3))}, candidates)
+            response = client.predict({"user_id": int(rng.integers(3))}, candidates)
             for row, item in enumerate(items):
-                served[respond.request_id, item] = inputs_of(responded[-1], row)
-            client.feedback(respond, items[1])
+                served[response.request_id, item] = inputs_of(responded[-1], row)
+            client.feedback(response, items[1])
             return len({tuple(ids["before"]) for ids, _ in served.values()}) > 4
 
         until(visit, "histories have changed between requests")

@@ -48,10 +48,10 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
     [records] = pa.Table.from_batches(chunks).combine_chunks().to_batches()
     later = records.slice(RECORDS)
     nothing = pa.RecordBatch.from_arrays([pa.nulls(1)], ["\0"])
-    respond = model.predictor(clock).explore(
+    response = model.predictor(clock).explore(
         Query(later.select(COLUMNS), nothing, 0), Explore(Ucb()), ""
     )
-    low, high = respond.interval(0.8)
+    low, high = response.interval(0.8)
     truth = later["true_probability"].to_numpy()
     is_inside = (low < truth) & (truth < high)
     ids, counts = np.unique(records["item_id"].to_numpy()[:RECORDS], return_counts=True)

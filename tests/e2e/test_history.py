@@ -213,7 +213,7 @@ LOG = {"format": "log", "path": "events"}
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "reported"),
     [
         ({"event_time": None}, "stages: history ends at an event time, but events have none"),
         ({"train": {"passes": 2}}, "train.passes: train.passes applies to the whole stream"),

@@ -99,9 +99,9 @@ def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, langua
 def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
     web, events = loop
     stream = f"of-{len(body)}"
-    respond = web.ask(f"/v1/events/{stream}", body).body
-    assert f"does not train on stream '{stream}'" in respond.pop("warning")
-    assert respond == {"records": 2, "is_repeated": False}
+    response = web.ask(f"/v1/events/{stream}", body).body
+    assert f"does not train on stream '{stream}'" in response.pop("warning")
+    assert response == {"records": 2, "is_repeated": False}
     assert web.ask(f"/v1/events/{stream}", b'{\n"n": 3\n}').body["records"] == 1
     found = records_of(events / stream)
     assert [one["n"] for one in found] == [1, 2, 3]
@@ -117,7 +117,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "told"),
+    ("path", "body", "reported"),
     [
         ("/v1/events/a", b'{"n": 1}\n{"n": ', "line 2"),
         ("/v1/events/a", b"", "the request body is empty"),
@@ -153,8 +153,8 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
 
 
 def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:
-    respond = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
-    assert respond.error[:2] == (403, "PERMISSION_DENIED")
+    response = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
+    assert response.error[:2] == (403, "PERMISSION_DENIED")
 
 
 def test_the_port_lets_nobody_in_whom_the_events_service_keeps_out() -> None:
@@ -208,8 +208,8 @@ def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
                 where={"brand": Not("b1"), "price": Between(None, 50)},
                 exclude="i2",
             )
-            respond = web.ask("/v1/recommend", requested).body
-            found = respond.get("items"), respond.get("probabilities")
+            response = web.ask("/v1/recommend", requested).body
+            found = response.get("items"), response.get("probabilities")
             return len(wanted.items) == 3 and found == (
                 list(wanted.items),
                 wanted.probabilities.tolist(),

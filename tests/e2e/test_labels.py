@@ -159,10 +159,10 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
     with LocalRun(plan, clock=SystemClock(), serve=True) as served:
         served.start_servers()
         with PredictClient(served.addresses, timeout_s=60.0) as client:
-            respond = client.predict({}, [{"recipe": "c0"}, {"recipe": "c2"}])
-    np.testing.assert_array_equal(respond.heads["cooked"], respond.probabilities)
-    assert list(respond.heads) == ["cooked", "time"]
-    got = np.stack([*respond.heads.values()], axis=1)
+            response = client.predict({}, [{"recipe": "c0"}, {"recipe": "c2"}])
+    np.testing.assert_array_equal(response.heads["cooked"], response.probabilities)
+    assert list(response.heads) == ["cooked", "time"]
+    got = np.stack([*response.heads.values()], axis=1)
     np.testing.assert_allclose(got, [scored[0], scored[2]], rtol=1e-3)
 
 

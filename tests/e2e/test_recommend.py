@@ -190,7 +190,7 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
 
 
 @pytest.mark.parametrize(
-    ("asked", "says"),
+    ("requested", "says"),
     [
         ({"k": 10_001}, "k is 10001, but this server's limit is 10000"),
         ({"exclude": range(10_001)}, "excludes 10001 items"),
@@ -259,10 +259,10 @@ def test_new_items_come_and_what_was_recommended_is_learned_from(tmp_path, proce
 
         def clicks_until_it_is_gone() -> bool:
             """On a busy machine one click may miss its window of 300 ms."""
-            respond = client.recommend({"user_id": 1})
-            if "7" in respond.items:
-                client.feedback(respond, 7)
-            return respond.items == ("8",)
+            response = client.recommend({"user_id": 1})
+            if "7" in response.items:
+                client.feedback(response, 7)
+            return response.items == ("8",)
 
         until(clicks_until_it_is_gone, "the user has had the other")
 

@@ -227,7 +227,7 @@ URL = "http://127.0.0.1:1"
 
 
 @pytest.mark.parametrize(
-    ("keys", "told"),
+    ("keys", "reported"),
     [
         ({"payload": "avro"}, r"payload: avro messages need .* add registry"),
         (

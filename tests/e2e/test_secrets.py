@@ -81,8 +81,8 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
         page = re.search(r"status page: (\S+)", (tmp_path / "said.txt").read_text())
         assert page is not None
         for path in ("status.json", "metrics"):
-            with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as respond:
-                outputs.append(respond.read().decode())
+            with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as response:
+                outputs.append(response.read().decode())
         process.terminate()
         process.join(DEADLINE_S)
         assert process.exitcode == 0

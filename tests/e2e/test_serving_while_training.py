@@ -210,12 +210,12 @@ def test_two_replicas_answer_over_grpc_while_training_goes_on() -> None:
                 with PredictClient(address, timeout_s=60.0) as client:
                     epochs = set()
                     for _ in range(10):
-                        respond = client.predict(user, candidates)
-                        assert respond.probabilities.shape == (20,)
-                        assert np.isfinite(respond.probabilities).all()
-                        assert 0.0 <= respond.staleness_s < 60.0
-                        assert [shard.shard for shard in respond.version.shards] == [0, 1]
-                        epochs.add(respond.version.shards[0].epoch)
+                        response = client.predict(user, candidates)
+                        assert response.probabilities.shape == (20,)
+                        assert np.isfinite(response.probabilities).all()
+                        assert 0.0 <= response.staleness_s < 60.0
+                        assert [shard.shard for shard in response.version.shards] == [0, 1]
+                        epochs.add(response.version.shards[0].epoch)
                     assert min(epochs) >= 1
         finally:
             stop.set()
@@ -238,8 +238,8 @@ def test_after_the_run_it_goes_on_answering_until_it_is_stopped() -> None:
         try:
             until(lambda: run.target.status().state == "finished", "the end of the stream")
             with PredictClient(run.addresses[0], timeout_s=60.0) as client:
-                respond = client.predict({"user_age": 30.0}, [{"item_id": 1}])
-            assert respond.version.shards[0].epoch > 0
+                response = client.predict({"user_age": 30.0}, [{"item_id": 1}])
+            assert response.version.shards[0].epoch > 0
             assert thread.is_alive()
         finally:
             stop.set()

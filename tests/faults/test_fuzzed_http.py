@@ -105,9 +105,9 @@ def test_no_request_over_http_is_a_fault_of_the_server(tmp_path, caplog, record_
             else:
                 odd = json.dumps(with_odd_value(rng, usual)).encode()
                 body = with_odd_bytes(rng, body) if kind < 0.35 else odd
-                respond = web.send(kept, path, body)
-                status = str(respond.status)
-                assert status in ("200", "400", "404", "503"), (path, body[:500], respond)
+                response = web.send(kept, path, body)
+                status = str(response.status)
+                assert status in ("200", "400", "404", "503"), (path, body[:500], response)
             assert status != "500", body[:500]
             statuses[status] += 1
         assert web.ask("/v1/predict", REQUESTS_BY_PATH["/v1/predict"]).status == 200

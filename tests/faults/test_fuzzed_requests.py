@@ -91,10 +91,10 @@ class Caller:
         assert code is grpc.StatusCode.OK or details
 
 
-def rejection_in(respond: bytes) -> str:
+def rejection_in(response: bytes) -> str:
     """Why a shard refused; empty: it did not."""
     try:
-        message = Message(respond, MessageKind.REJECTION)
+        message = Message(response, MessageKind.REJECTION)
     except CorruptMessageError:
         return ""
     with message.reading(3) as head:

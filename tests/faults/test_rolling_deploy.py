@@ -90,9 +90,9 @@ class Callers:
         client = stack.enter_context(Client(self._ports["grpc"], self._ports["events"], **timeout))
 
         def visit(request_id: str) -> int:
-            respond = client.predict(CONTEXT, SHOWN, request_id=request_id)
-            client.feedback(respond, 1)
-            return respond.version.newest_event_ts_us
+            response = client.predict(CONTEXT, SHOWN, request_id=request_id)
+            client.feedback(response, 1)
+            return response.version.newest_event_ts_us
 
         return visit
 
@@ -105,12 +105,12 @@ class Callers:
             request = named_request(CONTEXT, SHOWN)
             request.request_id = request_id
             try:
-                respond = predict(request, timeout=DEADLINE_S)
+                response = predict(request, timeout=DEADLINE_S)
             except grpc.RpcError:
                 self.retries["grpc"] += 1
-                respond = predict(request, timeout=DEADLINE_S)
+                response = predict(request, timeout=DEADLINE_S)
             post("/v1/feedback", {"request_id": request_id, "item": 1})
-            return respond.newest_event_ts_us
+            return response.newest_event_ts_us
 
         return visit
 
@@ -119,9 +119,9 @@ class Callers:
 
         def visit(request_id: str) -> int:
             requested = {"context": CONTEXT, "candidates": SHOWN, "request_id": request_id}
-            respond = post("/v1/predict", requested)
+            response = post("/v1/predict", requested)
             post("/v1/feedback", {"request_id": request_id, "item": 1})
-            return respond["newest_event_ts_us"]
+            return response["newest_event_ts_us"]
 
         return visit
 
@@ -131,13 +131,13 @@ class Callers:
 
         def post(path: str, body: dict) -> dict:
             try:
-                respond = web.send(connection, path, body)
+                response = web.send(connection, path, body)
             except (OSError, http.client.HTTPException):
                 self.retries["http"] += 1
                 connection.close()
-                respond = web.send(connection, path, body)
-            assert respond.status == 200, respond
-            return respond.body
+                response = web.send(connection, path, body)
+            assert response.status == 200, response
+            return response.body
 
         return post
 

@@ -83,8 +83,8 @@ def served(job: Path, said: Path, **environment: str):
 
 def show_and_click(web: Web, client: Client) -> list[str]:
     """What is recommended: nothing before it was shown, joined, learned and synced."""
-    respond = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
-    click = {"request_id": respond["request_id"], "item": "i1", "action": "click"}
+    response = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
+    click = {"request_id": response["request_id"], "item": "i1", "action": "click"}
     assert web.ask("/v1/feedback", click).status == 200
     assert len(client.predict({"user": 2}, ITEMS).probabilities) == len(ITEMS)
     return web.ask("/v1/recommend", {"context": {"user": "u3"}, "k": 2}).body.get("items")

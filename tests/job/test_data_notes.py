@@ -53,10 +53,10 @@ def records(n: int, time: str = "%Y-%m-%d %H:%M") -> list[str]:
 def test_a_log_with_its_newest_record_first_is_told_with_the_setting_that_sorts_it(
     tmp_path: Path,
 ) -> None:
-    record = "has its newest record first: set source.order_by: ts"
-    assert all(record in output for output in outputs(tmp_path, records(200)[::-1]))
-    assert not any(record in output for output in outputs(tmp_path, records(200)))
-    assert not any(record in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
+    note = "has its newest record first: set source.order_by: ts"
+    assert all(note in output for output in outputs(tmp_path, records(200)[::-1]))
+    assert not any(note in output for output in outputs(tmp_path, records(200)))
+    assert not any(note in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
 
 
 def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:

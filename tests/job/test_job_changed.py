@@ -76,7 +76,7 @@ def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize(
-    ("name", "changes", "told"),
+    ("name", "changes", "reported"),
     [
         ("user", {"column": "item_id"}, "column is item_id in the job, user_id in the store"),
         ("user", {"slot": 77}, "slot is 77 in the job, 1 in the store"),
@@ -166,7 +166,7 @@ def test_a_slot_with_rows_of_another_meaning_is_rejected(store: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("model", "told"),
+    ("model", "reported"),
     [
         ({**DEEP, "dim": 8}, "table default: width is 9 in the job, 5 in the store"),
         ({"kind": "logistic"}, "table default: width is 1 in the job, 5 in the store"),

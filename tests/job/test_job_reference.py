@@ -82,7 +82,7 @@ def test_every_setting_of_an_optimizer_has_an_example_that_it_takes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "told"),
+    ("requested", "reported"),
     [
         ("train.max_jump", "train.max_jump  (duration or null; default 30d)"),
         ("ttl", "features.ttl  (duration or null; default null)"),

@@ -54,18 +54,16 @@ def test_a_feature_that_reads_the_label_is_told(command: tuple[str, ...], tmp_pa
 
 
 def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_path: Path) -> None:
-    record = "determines the label in all samples"
+    note = "determines the label in all samples"
     for column, is_reported in (("paid", True), ("price", False), ("weekend", False)):
         for kind in ("numeric", "bucketised"):
             buckets = {"buckets": "log2"} if kind == "bucketised" else {}
             feature = {"name": column, "kind": kind, **buckets}
-            assert (record in output(tmp_path, "job", "validate", feature=feature)) == is_reported
+            assert (note in output(tmp_path, "job", "validate", feature=feature)) == is_reported
 
 
 def test_texts_of_several_values_that_are_never_split_are_told(tmp_path: Path) -> None:
-    record = (
-        "reads strings such as 'a0|b0' as one value each: set separator: '|' if | separates them"
-    )
+    note = "reads strings such as 'a0|b0' as one value each: set separator: '|' if | separates them"
     lines = [f"a{number}|b{number},{number % 2}" for number in range(10)]
     (tmp_path / "log.csv").write_text("\n".join(["tags,click", *lines]) + "\n")
     for separator, is_reported in ((";", True), ("|", False)):
@@ -77,4 +75,4 @@ def test_texts_of_several_values_that_are_never_split_are_told(tmp_path: Path) -
             admin="off",
         )
         result = CliRunner().invoke(app, ["job", "validate", str(path)])
-        assert (record in result.output) == is_reported, result.output
+        assert (note in result.output) == is_reported, result.output

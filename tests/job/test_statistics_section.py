@@ -71,8 +71,8 @@ def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
         "item click since",
     )
     with serving(plan) as run, PredictClient(run.addresses, timeout_s=60.0) as client:
-        respond = client.predict({"user_id": 3}, [{"item_id": 1}, {"item_id": 2}])
-        assert len(respond.probabilities) == 2
+        response = client.predict({"user_id": 3}, [{"item_id": 1}, {"item_id": 2}])
+        assert len(response.probabilities) == 2
 
 
 @pytest.mark.system

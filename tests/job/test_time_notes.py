@@ -73,7 +73,7 @@ def test_nothing_is_said_of_good_times(tmp_path: Path) -> None:
 
 def test_a_file_that_is_sorted_by_something_else_is_told(tmp_path: Path) -> None:
     lines = [f"{when.isoformat()},u{i % 5},1" for i, when in enumerate(MOMENTS)]
-    record = "is not in time order: set source.order_by: ts"
+    note = "is not in time order: set source.order_by: ts"
     by_user = sorted(lines, key=lambda line: line.split(",")[1])
-    assert all(record in output for output in outputs(tmp_path, by_user))
+    assert all(note in output for output in outputs(tmp_path, by_user))
     assert not any("source.order_by" in output for output in outputs(tmp_path, lines))

@@ -103,7 +103,7 @@ def test_a_number_may_lack_the_zeros_before_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("form", "told"),
+    ("form", "reported"),
     [
         ("%H:%M", "has no year"),
         ("%Y-%m-%d %L", "for fractional seconds, use %f"),

@@ -52,21 +52,21 @@ def close_the_loop(serve: str, events: str, admin: str) -> int:
     lamp = {"item": "lamp", "price": 15.0, "category": "light"}
     chair = {"item": "chair", "price": 40.0, "category": "seat"}
     with trilith.Job(shop(serve, events, admin)).serve() as loop:
-        respond = loop.predict({"user": 7}, [lamp, chair])
-        loop.feedback(respond, item="lamp", action="click")
+        response = loop.predict({"user": 7}, [lamp, chair])
+        loop.feedback(response, item="lamp", action="click")
         learned = loop.wait_for(examples=2).examples
         with trilith.Client(serve, events=events) as client:
-            respond = client.predict(
+            response = client.predict(
                 {"user": 7},
                 [lamp, chair],
                 explore=trilith.Explore(trilith.Thompson(), places=1),
             )
-            low, high = respond.interval(0.8)
-            assert (low < respond.probabilities).all()
-            assert (respond.probabilities < high).all()
-            assert respond.slate is not None
-            assert len(respond.slate.candidates) == len(respond.slate.propensities) == 1
-            client.feedback(respond, item="lamp", action="click")
+            low, high = response.interval(0.8)
+            assert (low < response.probabilities).all()
+            assert (response.probabilities < high).all()
+            assert response.slate is not None
+            assert len(response.slate.candidates) == len(response.slate.propensities) == 1
+            client.feedback(response, item="lamp", action="click")
         with EventsClient(events) as sender:
             sender.append("clicks", {"user": 7, "item": "lamp", "clicked": 1})
             sender.flush()

@@ -32,7 +32,7 @@ def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) 
 
 
 @pytest.mark.parametrize(
-    ("records", "unusable", "is_refused"),
+    ("records", "unusable", "is_rejected"),
     [(1_000, 201, True), (1_000, 200, False), (12, 9, False), (40, 10, True), (5, 5, False)],
 )
 def test_the_end_of_a_short_stream_is_judged_by_all_of_it(

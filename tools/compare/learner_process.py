@@ -128,11 +128,11 @@ class _Learners:
 
     def _learn(self) -> None:
         try:
-            respond = Parcel(Finished(self._learned()))
+            response = Parcel(Finished(self._learned()))
         except Exception as error:  # noqa: BLE001  raised by the command
-            respond = Parcel(TrialsFailed(portable(error)))
+            response = Parcel(TrialsFailed(portable(error)))
         with suppress(OSError):  # the command is gone
-            self._channel.send(respond)
+            self._channel.send(response)
 
     def _learned(self) -> dict[int, TrialOutcome]:
         clock, trials = SystemClock(), self._task.trials

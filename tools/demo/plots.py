@@ -118,7 +118,7 @@ def _staleness_plot(seen: DemoResult) -> Plot:
 
 
 def _latency_plot(answers: Sequence[TimedResponse]) -> Plot:
-    latencies = np.array([respond.latency_ms for respond in answers])
+    latencies = np.array([response.latency_ms for response in answers])
     metrics = [(name, percentile(latencies, of)) for name, of in (("p50", 50), ("p99", 99))]
     slowest = f" Slowest: {latencies.max():.1f} ms." if len(latencies) else ""
     return Plot(
@@ -209,8 +209,8 @@ def _by_whole_second(
 ) -> tuple[list[float], list[float]]:
     """Group responses by second, and return each second's end time and the result of `of` for its group."""
     gathered: dict[int, list[TimedResponse]] = defaultdict(list)
-    for respond in answers:
-        gathered[int(respond.at_s)].append(respond)
+    for response in answers:
+        gathered[int(response.at_s)].append(response)
     return [number + 1.0 for number in sorted(gathered)], [
         of(gathered[number]) for number in sorted(gathered)
     ]

@@ -176,17 +176,17 @@ class Site:
             )
         ]
         began_s = self._clock.monotonic_s()
-        respond = self._client.predict(context, requested, event_ts_us=now_us)
+        response = self._client.predict(context, requested, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
         self.answers.append(
-            TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, respond.staleness_s)
+            TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, response.staleness_s)
         )
-        best = items[np.argsort(-respond.probabilities, kind="stable")[: self._best]]
+        best = items[np.argsort(-response.probabilities, kind="stable")[: self._best]]
         liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
         self.shown += len(best)
         for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
             delay_us = round(self._rng.exponential(self._delay_us))
-            heapq.heappush(self._coming, (now_us + delay_us, respond.request_id, item))
+            heapq.heappush(self._coming, (now_us + delay_us, response.request_id, item))
 
     def _click(self, now_us: int) -> None:
         while self._coming and self._coming[0][0] <= now_us:

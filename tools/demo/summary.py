@@ -19,7 +19,7 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
     model, oracle = totals.model.totals(), totals.oracle.totals()
     quarter = seen.comparison.last_quarter()
     late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
-    latencies = np.array([respond.latency_ms for respond in seen.answers])
+    latencies = np.array([response.latency_ms for response in seen.answers])
     errors = sum(seen.errors.values())
     return {
         "examples": final.examples,

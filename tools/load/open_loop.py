@@ -181,7 +181,7 @@ class OpenLoop:
                 continue
             recording.begun_s[number], recording.sent_us[number] = begun_s, self._clock.now_us()
             try:
-                respond = self._request(number, left_s)
+                response = self._request(number, left_s)
             except PredictError as error:
                 recording.ended_s[number], recording.statuses[number] = self._now_s(), error.status
                 with self._adding:
@@ -191,16 +191,18 @@ class OpenLoop:
                 # gRPC enforces deadlines slightly late.
                 in_time = ended_s <= due_s + self._deadline_s
                 recording.statuses[number] = OK if in_time else PredictTimeoutError.status
-                self._record(number, respond)
+                self._record(number, response)
 
-    def _record(self, number: int, respond: pb.PredictResponse) -> None:
+    def _record(self, number: int, response: pb.PredictResponse) -> None:
         recording = self.recording
-        recording.staleness_s[number] = respond.staleness_s
-        recording.newest_event_ts_us[number] = respond.newest_event_ts_us
-        recording.epochs[number] = min((shard.epoch for shard in respond.version.shards), default=0)
+        recording.staleness_s[number] = response.staleness_s
+        recording.newest_event_ts_us[number] = response.newest_event_ts_us
+        recording.epochs[number] = min(
+            (shard.epoch for shard in response.version.shards), default=0
+        )
         with self._adding:
-            recording.models[respond.version.model] += 1
-            recording.unknown_ids += sum(respond.unknown_fids.values())
+            recording.models[response.version.model] += 1
+            recording.unknown_ids += sum(response.unknown_fids.values())
 
 
 def _cpu_s() -> float:

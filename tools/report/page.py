@@ -27,7 +27,7 @@ class Tile:
 
     name: str
     value: str
-    record: str = ""
+    note: str = ""
     good: bool | None = None
 
 
@@ -131,10 +131,10 @@ def _verdict(verdict: Verdict | None) -> str:
 
 def _tile(tile: Tile) -> str:
     state, sign = _state(tile.good)
-    record = f"<small>{sign}{escape(tile.record)}</small>" if tile.record else ""
+    note = f"<small>{sign}{escape(tile.note)}</small>" if tile.note else ""
     return (
         f'<div class="tile{state}"><span>{escape(tile.name)}</span>'
-        f"<strong>{escape(tile.value)}</strong>{record}</div>"
+        f"<strong>{escape(tile.value)}</strong>{note}</div>"
     )
 
 

@@ -121,7 +121,7 @@ def _too_large(size: int, limit: str) -> RunError:
     )
 
 
-def _scores(respond: Prediction) -> F32:
-    if not respond.heads:
-        return respond.probabilities
-    return np.stack(list(respond.heads.values()), axis=1)
+def _scores(response: Prediction) -> F32:
+    if not response.heads:
+        return response.probabilities
+    return np.stack(list(response.heads.values()), axis=1)

@@ -206,7 +206,7 @@ def _prepared(
             if batch.size
             else None
         )
-        if counters is not None and features.counts_counters:
+        if counters is not None and features.counts_actions:
             seen = _with_counters(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
             seen = _read_before_counted(seen)

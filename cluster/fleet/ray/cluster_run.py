@@ -185,7 +185,7 @@ class ClusterRun:
             own = [one for one in find_replicas(self.job.name) if one.run == self._run]
         except RayError:  # the head is unreachable
             return True
-        return any(one.may_response and (self.has_begun or one.state is not None) for one in own)
+        return any(one.may_be_serving and (self.has_begun or one.state is not None) for one in own)
 
     def _is_superseded(self) -> bool:
         """Return whether a newer run of the job has replaced this run or is replacing it."""

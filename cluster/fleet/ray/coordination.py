@@ -67,7 +67,7 @@ class ActorCoordination:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:
-            respond = call("the coordinator", self._handle, method, _REPORT_S, *report)
+            response = call("the coordinator", self._handle, method, _REPORT_S, *report)
         except JobBusyError:  # it responds, but is starting or has been replaced
             self._record_response()
             raise
@@ -78,7 +78,7 @@ class ActorCoordination:
                 f"the coordinator of {self._job} does not respond: {error.why}"
             ) from error
         self._record_response()
-        return respond
+        return response
 
     def _record_response(self) -> None:
         if self._process is None:

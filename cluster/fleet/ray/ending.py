@@ -49,7 +49,7 @@ def end_all(
 
 def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
-    old = [one for one in find_replicas(job, but_run=run) if one.may_response] if run else []
+    old = [one for one in find_replicas(job, but_run=run) if one.may_be_serving] if run else []
     keeps_events = bool(old) and _takes_events(job)
     end_all(job, clock, but=old, keeps_events=keeps_events)
     if old:

@@ -138,11 +138,11 @@ def _with_room(needs: ResourcesSection, here: str, timeout_s: float) -> str:
         resources=dict(needs.custom) or None,
         scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=True),
     )
-    respond = request.remote()
+    response = request.remote()
     try:
-        found: str = ray.get(respond, timeout=timeout_s)
+        found: str = ray.get(response, timeout=timeout_s)
     except GetTimeoutError as error:
-        ray.cancel(respond, force=True)
+        ray.cancel(response, force=True)
         wanted = f"events service: {resources_text(needs.bundle())}"
         raise ClusterTooSmallError(timeout_s, [wanted], free_resources()) from error
     return found

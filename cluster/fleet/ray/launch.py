@@ -288,7 +288,7 @@ def _clear(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
 
     end(coordinator_name(job))  # it would recreate the replicas
-    if serving := [one for one in find_replicas(job) if one.may_response]:
+    if serving := [one for one in find_replicas(job) if one.may_be_serving]:
         notify(
             f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "
             "the new ones are ready"

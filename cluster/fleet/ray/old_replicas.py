@@ -43,7 +43,7 @@ class FoundReplica:
     state: Mapping[str, Any] | None
 
     @property
-    def may_response(self) -> bool:
+    def may_be_serving(self) -> bool:
         """Whether this replica may be serving requests."""
         if self.state is None:
             return hasattr(self.handle, "standing")

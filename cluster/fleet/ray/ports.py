@@ -102,5 +102,5 @@ class ActorPort:
         *args: P.args,
         **named: P.kwargs,
     ) -> R:
-        respond: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
-        return respond
+        response: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
+        return response

@@ -55,11 +55,11 @@ def check_nodes(store: str, clock: Clock) -> int:
     for ref in ready:
         name = node_name(requested[ref])
         try:
-            respond = ray.get(ref, timeout=_PROBE_S)
+            response = ray.get(ref, timeout=_PROBE_S)
         except (RayError, GetTimeoutError) as error:
             faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue
-        faults += [NodeFault(name, fault) for fault in _faults(respond, store, created_us)]
+        faults += [NodeFault(name, fault) for fault in _faults(response, store, created_us)]
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
     return len(requested)
@@ -84,29 +84,29 @@ def _identity(store: str, clock: Clock) -> int | None:
     return None if identity is None else identity.created_us
 
 
-def _faults(respond: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
+def _faults(response: Mapping[str, Any], store: str, created_us: int | None) -> list[str]:
     python = platform.python_version()
-    if respond["python"].split(".")[:2] != python.split(".")[:2]:
+    if response["python"].split(".")[:2] != python.split(".")[:2]:
         return [
             (
-                f"runs Python {respond['python']}, but this machine runs {python}; install the same version "
+                f"runs Python {response['python']}, but this machine runs {python}; install the same version "
                 "there"
             )
         ]
-    if respond["trilith_fault"] is not None:
-        return [f"trilith cannot be loaded ({respond['trilith_fault']}); install the wheel there"]
-    if respond["fingerprint"] != code_fingerprint():
-        other, own = describe(respond["fingerprint"]), describe(code_fingerprint())
+    if response["trilith_fault"] is not None:
+        return [f"trilith cannot be loaded ({response['trilith_fault']}); install the wheel there"]
+    if response["fingerprint"] != code_fingerprint():
+        other, own = describe(response["fingerprint"]), describe(code_fingerprint())
         return [
             (
                 f"runs different code: {other}, but this machine runs {own}. Install the same wheel on "
                 "every machine"
             )
         ]
-    if respond["store_fault"] is not None:
-        return [f"cannot read the store {store} ({respond['store_fault']})"]
-    if respond["store"] != created_us:
-        found = "nothing" if respond["store"] is None else "another store"
+    if response["store_fault"] is not None:
+        return [f"cannot read the store {store} ({response['store_fault']})"]
+    if response["store"] != created_us:
+        found = "nothing" if response["store"] is None else "another store"
         advice = "use a shared folder, or a URL that every machine can reach"
         return [f"finds {found} at {store}, where this machine has the job's store; {advice}"]
     return []

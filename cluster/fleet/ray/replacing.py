@@ -84,7 +84,7 @@ def check(
     Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
     _check_coordinator(job.name)
-    old = [one for one in find_replicas(job.name) if one.may_response]
+    old = [one for one in find_replicas(job.name) if one.may_be_serving]
     why = _obstacle(plan, old) if old else None
     if why is not None:
         raise NotReplacedError(job.name, why)
@@ -123,7 +123,7 @@ def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
             )
         elif ended:
             notify(f"the old run has ended after {ended['examples']:,} examples, all saved")
-    old = [one for one in find_replicas(job) if one.may_response]
+    old = [one for one in find_replicas(job) if one.may_be_serving]
     leave_behind(old)
     return old
 

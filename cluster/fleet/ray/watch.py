@@ -310,7 +310,7 @@ class ActorWatcher:
 
     def _responded(self, member: WatchedActor, ref: ObjectRef) -> None:
         try:
-            respond = ray.get(ref, timeout=0)
+            response = ray.get(ref, timeout=0)
         except RayTaskError as error:
             # The process runs but the call failed, so restart it.
             self._gone(member, error, _ANEW_S)
@@ -328,9 +328,9 @@ class ActorWatcher:
             return
         member.hello_call = member.begun_s = None
         with self._changed:
-            is_new = member.process != _process_of(respond)
-            member.greeting, member.fault, member.is_broken = respond, None, False
-            member.process = _process_of(respond)
+            is_new = member.process != _process_of(response)
+            member.greeting, member.fault, member.is_broken = response, None, False
+            member.process = _process_of(response)
             if is_new:
                 self._report()
         if member.missed_s is not None:

@@ -48,7 +48,7 @@ def _as_at_the_start(monkeypatch: pytest.MonkeyPatch):
     folder_in_use.cache_clear()
     yield
     folder_in_use.cache_clear()
-    decorators._report_of_other_numba.cache_clear()
+    decorators._warn_about_other_numba.cache_clear()
 
 
 @pytest.fixture

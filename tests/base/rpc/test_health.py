@@ -50,10 +50,10 @@ class Call:
         for callback in self._at_end:
             callback()
 
-    def _send(self, respond: health_pb2.HealthCheckResponse | None) -> None:
+    def _send(self, response: health_pb2.HealthCheckResponse | None) -> None:
         self.sending.set()
         assert self.let_through.wait(DEADLINE_S)
-        self.said.append(None if respond is None else respond.status)
+        self.said.append(None if response is None else response.status)
 
 
 def test_who_watches_is_told_of_changes_and_of_nothing_twice() -> None:

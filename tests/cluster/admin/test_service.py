@@ -294,8 +294,8 @@ def test_health_and_reflection(server: AdminServer) -> None:
     with grpc.insecure_channel(server.address) as channel:
         health: Any = health_pb2_grpc.HealthStub(channel)
         for name in ("", SERVICE):
-            respond = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=DEADLINE_S)
-            assert respond.status == health_pb2.HealthCheckResponse.SERVING
+            response = health.Check(health_pb2.HealthCheckRequest(service=name), timeout=DEADLINE_S)
+            assert response.status == health_pb2.HealthCheckResponse.SERVING
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
         requested = reflection_pb2.ServerReflectionRequest(list_services="")
         listed = next(stub.ServerReflectionInfo(iter([requested]), timeout=DEADLINE_S))

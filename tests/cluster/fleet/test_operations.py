@@ -93,8 +93,8 @@ def test_a_snapshot_has_all_shards_at_one_position(job: RunningCounts) -> None:
 
 def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
     def reported() -> dict[str, Any]:
-        with urllib.request.urlopen(f"{job.page_url}/status.json", timeout=TIMEOUT_S) as respond:
-            found: dict[str, Any] = json.load(respond)
+        with urllib.request.urlopen(f"{job.page_url}/status.json", timeout=TIMEOUT_S) as response:
+            found: dict[str, Any] = json.load(response)
         return found
 
     def is_whole() -> bool:

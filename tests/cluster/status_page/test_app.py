@@ -53,10 +53,10 @@ def served(*, token: str | None = None, tls: Tls | None = None) -> Iterator[int]
 def get(port: int, path: str, **headers: str) -> tuple[int, str]:
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request("GET", path, headers=headers)
-    respond = connection.getresponse()
-    text = respond.read().decode()
+    response = connection.getresponse()
+    text = response.read().decode()
     connection.close()
-    return respond.status, text
+    return response.status, text
 
 
 def test_the_course_comes_once_and_then_what_is_new() -> None:

@@ -93,15 +93,15 @@ def test_then_it_says_what_is_not(browser: Browser) -> None:
 
 def exported(url: str) -> set[str]:
     """The names of all samples at /metrics."""
-    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT_S) as respond:
-        families = text_string_to_metric_families(respond.read().decode())
+    with urllib.request.urlopen(f"{url}/metrics", timeout=TIMEOUT_S) as response:
+        families = text_string_to_metric_families(response.read().decode())
         return {sample.name for family in families for sample in family.samples}
 
 
 def asked_for(url: str) -> set[str]:
     """The names of metrics in the dashboard for Grafana."""
-    with urllib.request.urlopen(f"{url}/grafana.json", timeout=TIMEOUT_S) as respond:
-        panels = json.load(respond)["panels"]
+    with urllib.request.urlopen(f"{url}/grafana.json", timeout=TIMEOUT_S) as response:
+        panels = json.load(response)["panels"]
     requested = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     assert len(requested) > 30
     return {name for one in requested for name in re.findall(r"trilith_\w+", one)}

@@ -63,10 +63,10 @@ class Visitors:
         while not self._stop.wait(PAUSE_S):
             items = self._rng.sample(range(1, 9), 4)
             try:
-                respond = self._predict.predict(
+                response = self._predict.predict(
                     {"user_id": self._rng.randrange(50)}, [{"item_id": item} for item in items]
                 )
-                action = {"request_id": respond.request_id, "item": items[0], "action": "click"}
+                action = {"request_id": response.request_id, "item": items[0], "action": "click"}
                 self._events.append("actions", {**action, "event_ts_us": time.time_ns() // 1_000})
             except Exception as error:  # noqa: BLE001  # told by the test
                 self.errors.append(error)

@@ -35,15 +35,15 @@ def main(admin: str, events: str, authority: str) -> None:
             items, began_s = rng.sample(range(1, 50), ITEMS), time.time()
             visit: dict[str, object]
             try:
-                respond = predict.predict(
+                response = predict.predict(
                     {"user_id": rng.randrange(50)}, [{"item_id": item} for item in items]
                 )
             except PredictError as error:
                 visit = {"error": f"{type(error).__name__}: {error}"}
             else:
-                click = {"request_id": respond.request_id, "item": items[0], "action": "click"}
+                click = {"request_id": response.request_id, "item": items[0], "action": "click"}
                 feedback.append("actions", click)
-                visit = {"id": respond.request_id, "staleness_s": respond.staleness_s}
+                visit = {"id": response.request_id, "staleness_s": response.staleness_s}
             print(
                 json.dumps({**visit, "at_s": began_s, "took_s": time.time() - began_s}), flush=True
             )

@@ -77,11 +77,11 @@ def test_an_answer_that_is_lost_doubles_nothing(
     real, calls = EventsService._append, [0]
 
     def forgetful(self: EventsService, request: Any) -> Any:
-        respond = real(self, request)
+        response = real(self, request)
         calls[0] += 1
         if calls[0] % 3:
             raise SinkError("the answer is lost")
-        return respond
+        return response
 
     monkeypatch.setattr(EventsService, "_append", forgetful)
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:

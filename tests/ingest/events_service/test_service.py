@@ -55,10 +55,10 @@ def calling(server: EventsServer) -> Iterator[Any]:
 
 def send(server: EventsServer, **fields: Any) -> pb.AppendResponse:
     with calling(server) as append:
-        respond: pb.AppendResponse = append(
+        response: pb.AppendResponse = append(
             pb.AppendRequest(**{"stream": "clicks", **fields}), timeout=DEADLINE_S
         )
-        return respond
+        return response
 
 
 def rejection(server: EventsServer, **fields: Any) -> tuple[grpc.StatusCode, str]:
@@ -106,8 +106,8 @@ def test_records_mean_the_same_whatever_carries_them(server: EventsServer, tmp_p
 
 def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_path: Path) -> None:
     for n, is_repeated in ((1, False), (1, True), (2, False), (1, True)):
-        respond = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
-        assert respond.is_repeated == is_repeated
+        response = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
+        assert response.is_repeated == is_repeated
     assert read(tmp_path / "clicks") == [1, 2]
 
 
@@ -188,8 +188,8 @@ def test_a_reader_gets_each_column_once_and_may_ask_for_so_many(server: EventsSe
 
         def first(columns: list[str]) -> pb.ReadResponse:
             wanted = pb.ReadRequest(stream="clicks", identity=log.identity, columns=columns)
-            respond: pb.ReadResponse = next(stub.Read(wanted, timeout=DEADLINE_S))
-            return respond
+            response: pb.ReadResponse = next(stub.Read(wanted, timeout=DEADLINE_S))
+            return response
 
         found: Any = pa.ipc.open_stream(first(["user", "none", "user"]).arrow).read_next_batch()
         assert found.to_pylist() == [{"user": 7, "none": None}]

@@ -44,7 +44,7 @@ class FakeRegistry:
         self.url = ""
         self.requested: list[str] = []
         self.authorization: str | None = None
-        self.respond: tuple[int, Any] | None = None
+        self.response: tuple[int, Any] | None = None
         self.compiles = True
         self.is_open = threading.Event()
         self.is_open.set()
@@ -138,7 +138,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(401, {"error_code": 401, "message": f"Unauthorized: {given}"})
         else:
             path = [unquote(one) for one in url.path.split("/")[1:]]
-            self._send(*(registry.respond or registry.get(path, parse_qs(url.query))))
+            self._send(*(registry.response or registry.get(path, parse_qs(url.query))))
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
@@ -148,8 +148,8 @@ class _Handler(BaseHTTPRequestHandler):
         subject = unquote(urlsplit(self.path).path.split("/")[2])
         self._send(200, self.server.registry.register(subject, json.loads(body)))
 
-    def _send(self, status: int, respond: Any) -> None:
-        body = respond if isinstance(respond, bytes) else json.dumps(respond).encode()
+    def _send(self, status: int, response: Any) -> None:
+        body = response if isinstance(response, bytes) else json.dumps(response).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

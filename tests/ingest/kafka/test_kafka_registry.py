@@ -89,32 +89,32 @@ def ids(chunks: Sequence[EventChunk]) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("response", "reported"),
     [(AWAY, "temporarily unavailable"), (FORBIDDEN, "denies access"), (None, "nothing for")],
 )
 def test_live_messages_wait_for_the_registry_and_none_is_lost(
     cluster: MockCluster,
     registry: FakeRegistry,
     caplog: pytest.LogCaptureFixture,
-    respond: Any,
+    response: Any,
     reported: str,
 ) -> None:
     write = registry.avro(record("V", id="int"))
     values = [b'{"id": 0}', write({"id": 1}), b'{"id": 2}', write({"id": 3})]
     clock = ManualClock()
     source, chunks = opened(cluster, registry.url, values, clock, follow=True)
-    registry.respond = respond
-    if respond is None:
+    registry.response = response
+    if response is None:
         registry.is_open.clear()
     before = until(source, chunks, lambda _: "/schemas/ids/1" in registry.requested)
-    if respond is None:
+    if response is None:
         clock.advance_s(31)
     before += until(source, chunks, lambda found: found and source.why_unread())
     assert ids(before) == [0]
     assert before[-1].is_silent
     assert reported in str(source.why_unread())
     assert "Reading is paused" in caplog.text
-    registry.respond = None
+    registry.response = None
     registry.is_open.set()
     clock.advance_s(1)
     assert ids(until(source, chunks, lambda found: len(ids(found)) == 3)) == [1, 2, 3]
@@ -122,7 +122,7 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("response", "reported"),
     [
         (AWAY, r"(temporarily unavailable|does not respond)"),
         (FORBIDDEN, r"denies access .* source\.registry\.username"),
@@ -132,13 +132,13 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     ],
 )
 def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
-    cluster: MockCluster, registry: FakeRegistry, respond: Any, reported: str
+    cluster: MockCluster, registry: FakeRegistry, response: Any, reported: str
 ) -> None:
     values = [b'{"id": 0}', registry.avro(record("V", id="int"))({"id": 1})]
     _, chunks = opened(
-        cluster, registry.url, values, HastyClock() if respond is AWAY else ManualClock()
+        cluster, registry.url, values, HastyClock() if response is AWAY else ManualClock()
     )
-    registry.respond = respond
+    registry.response = response
     found: list[EventChunk] = []
     with pytest.raises(SourceError, match=f"at record 1: the schema registry at .* {reported}"):
         found.extend(chunks)

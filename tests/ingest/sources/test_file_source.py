@@ -86,8 +86,8 @@ def test_a_log_that_was_replaced_is_another_and_said_to_be(day: Path) -> None:
     [old] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
-    [record] = found.recognise([old])
-    assert "different records than before" in record
+    [note] = found.recognise([old])
+    assert "different records than before" in note
     [new] = found.partitions()
     assert (new != old, title_of(new)) == (True, "day.csv")
     assert values(found, new) == [str(i) for i in range(500, 700)]
@@ -106,8 +106,8 @@ def test_a_copy_is_passed_over_and_said_to_be(day: Path) -> None:
     (day / "day.csv.gz").write_bytes(gzip.compress((day / "day.csv").read_bytes()))
     found = FileSource(find_files(str(day)), DelimitedReader())
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
-    [record] = found.recognise(())
-    assert "is a copy of" in record
+    [note] = found.recognise(())
+    assert "is a copy of" in note
 
 
 def test_files_of_other_folders_of_a_table_are_no_copies(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_an_empty_file_is_no_partition_and_named(day: Path) -> None:
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
     notes = found.recognise(())
     assert len(notes) == 2
-    assert all("holds no records" in record for record in notes)
+    assert all("holds no records" in note for note in notes)
 
 
 def test_a_name_of_an_earlier_version_is_the_file_of_that_name(day: Path) -> None:

@@ -275,7 +275,7 @@ def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suff
 
 
 @pytest.mark.parametrize(
-    ("begins", "told"),
+    ("begins", "reported"),
     [
         (b"\x1f\x8b\x08", "add .gz to its name"),
         (b"PK\x03\x04", "save its sheet as CSV"),

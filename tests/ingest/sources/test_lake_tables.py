@@ -143,7 +143,7 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("log", "told"),
+    ("log", "reported"),
     [
         ("_delta_log/0.json", "is a Delta table.* install Trilith with the 'delta' extra"),
         (

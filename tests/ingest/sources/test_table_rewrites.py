@@ -222,7 +222,7 @@ def test_new_rows_are_found_after_maintenance(
     for step in steps:
         getattr(lake, step)()
     first = runs.run(most=12)
-    assert not timed or not any("again" in record for record in runs.notes)
+    assert not timed or not any("again" in note for note in runs.notes)
     assert sorted([*first, *runs.run()]) == list(range(30, 36))
 
 

@@ -115,10 +115,10 @@ def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
     (tmp_path / "day-2.csv").write_text(f"at,{other},shop_user,clicked\n2,b,s,0\n")
     source = log_of(tmp_path, LOG["csv"][0])
     assert [row["user"] for row in rows(source)] == ["a", None]
-    record = f"day-2.csv has no column user; it has {other},"
-    assert [record in one.getMessage() for one in caplog.records] == [True]
+    note = f"day-2.csv has no column user; it has {other},"
+    assert [note in one.getMessage() for one in caplog.records] == [True]
     heads = [next(source.preview(name)) for name in source.partitions()]
-    assert [record in (note_of(head) or "") for head in heads] == [False, True]
+    assert [note in (note_of(head) or "") for head in heads] == [False, True]
 
 
 def test_a_parquet_column_in_capitals_is_told(

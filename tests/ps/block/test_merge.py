@@ -106,7 +106,7 @@ def test_folded_headers_keep_the_newest_of_everything() -> None:
     blocks = [make_block(epoch) for epoch in (1, 2, 3)]
     merged = merge_blocks(blocks)
     last = blocks[-1]
-    for name in ("positions", "owners", "tallies", "event_ts_us", "sealed_us", "pushes_applied"):
+    for name in ("positions", "owners", "counters", "event_ts_us", "sealed_us", "pushes_applied"):
         assert getattr(merged, name) == getattr(last, name)
     assert merged.ingest_us == 999_999
     assert_same(merged.dense, {"d0": blocks[1].dense["d0"], "d1": last.dense["d1"]})

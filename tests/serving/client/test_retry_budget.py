@@ -31,9 +31,9 @@ class Server:
         return "answer"
 
     def request_soon(self, method: str, request: object, timeout_s: float) -> Future[str]:
-        respond: Future[str] = Future()
-        respond.set_result(self.ask(method, request, timeout_s))
-        return respond
+        response: Future[str] = Future()
+        response.set_result(self.ask(method, request, timeout_s))
+        return response
 
     def settle(self, call: Future[str], *, used: bool) -> None:
         """Send no receipt."""

@@ -66,9 +66,9 @@ class Reader:
                     self.wrong.append(found)
                 if any(not np.array_equal(found.dense[n], v) for n, v in self._dense.items()):
                     self.wrong.append(found)
-                respond = self._client.predict(CONTEXT, TWO)
-                if not np.array_equal(respond.probabilities, self._probabilities):
-                    self.wrong.append(respond)
+                response = self._client.predict(CONTEXT, TWO)
+                if not np.array_equal(response.probabilities, self._probabilities):
+                    self.wrong.append(response)
             except Exception as error:  # noqa: BLE001  # checked at the end
                 self.wrong.append(error)
             self.rounds += 1

@@ -81,13 +81,13 @@ def predict_until_answered(channel: Any) -> None:
     request = named_request(CONTEXT, TWO)
     while True:
         try:
-            respond = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
+            response = pb_grpc.PredictStub(channel).Predict(request, timeout=DEADLINE_S)
         except grpc.RpcError as error:
             busy: Any = error
             if busy.code() not in BUSY or time.monotonic() > end_s:
                 raise
         else:
-            assert len(respond.probabilities) == 2
+            assert len(response.probabilities) == 2
             return
 
 

@@ -79,10 +79,10 @@ def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, can
     context = {"user_id": user, "position": 1}
     wanted = client.predict(context, candidates, event_ts_us=NOW_US)
     requested = {"context": context, "candidates": candidates, "event_ts_us": NOW_US}
-    respond = web.ask("/v1/predict", {**requested, "request_id": 7}).body
-    assert respond["probabilities"] == wanted.probabilities.tolist()
-    assert (respond["request_id"], respond["unknown_fids"]) == ("7", wanted.unknown_fids)
-    assert respond["version"]["shards"][0]["epoch"] == 1
+    response = web.ask("/v1/predict", {**requested, "request_id": 7}).body
+    assert response["probabilities"] == wanted.probabilities.tolist()
+    assert (response["request_id"], response["unknown_fids"]) == ("7", wanted.unknown_fids)
+    assert response["version"]["shards"][0]["epoch"] == 1
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
 
 
 @pytest.mark.parametrize(
-    ("body", "told"),
+    ("body", "reported"),
     [
         (b"", "the request body is empty"),
         (b"user=7", "JSON is malformed"),
@@ -164,8 +164,8 @@ def test_the_model_tells_its_features(both) -> None:
 def test_another_path_or_verb_is_told_those_there_are(both) -> None:
     web, _ = both
     assert "POST /v1/predict" in web.unchecked("/predict").error[2]
-    respond = web.unchecked("/v1/predict")
-    assert (respond.status, respond.headers["Allow"]) == (405, "POST")
+    response = web.unchecked("/v1/predict")
+    assert (response.status, response.headers["Allow"]) == (405, "POST")
 
 
 def test_the_document_is_openapi(both) -> None:
@@ -181,8 +181,8 @@ def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
     preflight = {**page, "Access_Control_Request_Method": "POST"}
     denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
     assert (denied.status, "serve.tokens" in denied.error[2]) == (403, True)
-    for respond in (denied, both[0].ask("/v1/predict", USUAL, **page)):
-        assert "Access-Control-Allow-Origin" not in respond.headers
+    for response in (denied, both[0].ask("/v1/predict", USUAL, **page)):
+        assert "Access-Control-Allow-Origin" not in response.headers
     with served(tokens=(TokenSource("a-shop-token"),)) as (_, web):
         allowed = web.unchecked("/v1/predict", verb="OPTIONS", **preflight)
         assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
@@ -200,8 +200,8 @@ def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:
 
 def test_the_declared_charset_of_a_body_is_used(both) -> None:
     body = '{"requestId": "Zoë", "candidates": [{"position": 1, "item_id": 1}]}'.encode("latin-1")
-    respond = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
-    assert respond.body["request_id"] == "Zoë"
+    response = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
+    assert response.body["request_id"] == "Zoë"
 
 
 def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:
@@ -213,8 +213,8 @@ def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None
         assert web.ask("/readyz").status == 200
         server.withdraw()
         assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
-        respond = web.ask("/v1/predict", USUAL)
-        assert (respond.status, respond.headers["Connection"]) == (200, "close")
+        response = web.ask("/v1/predict", USUAL)
+        assert (response.status, response.headers["Connection"]) == (200, "close")
     assert web.status("/healthz") is None
 
 
@@ -228,11 +228,11 @@ def test_a_stop_finishes_the_call_in_flight_and_waits_for_no_idle_client(
     ):
         web.send(idle, "/healthz")
         with held_up(world, monkeypatch) as begun:
-            respond = threads.submit(web.unchecked, "/v1/predict", USUAL)
+            response = threads.submit(web.unchecked, "/v1/predict", USUAL)
             assert begun.wait(DEADLINE_S)
             stopped = threads.submit(server.stop)
             until(lambda: web.status("/healthz") is None)
-        assert respond.result().status == 200
+        assert response.result().status == 200
         assert stopped.result(DEADLINE_S)
 
 

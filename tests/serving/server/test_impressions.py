@@ -62,8 +62,8 @@ def test_each_candidate_that_was_shown_is_a_record_best_first() -> None:
 
 
 def test_a_request_without_an_id_gets_one() -> None:
-    [row], [respond], _ = ask(ImpressionSettings(), [("", [1])])
-    assert row["request_id"] == respond.request_id != ""
+    [row], [response], _ = ask(ImpressionSettings(), [("", [1])])
+    assert row["request_id"] == response.request_id != ""
     assert row["item"] == 0
 
 
@@ -106,8 +106,8 @@ def test_a_long_text_that_would_be_written_with_each_candidate_is_dropped_and_co
             ("x" * 1_000_000, short, 1),
             ("short", short, 3_000),
         ):
-            respond = client.predict(context, [{"item_id": 1}] * size, request_id=request)
-            assert len(respond.probabilities) == size
+            response = client.predict(context, [{"item_id": 1}] * size, request_id=request)
+            assert len(response.probabilities) == size
     assert {row["request_id"] for batch in written for row in batch.to_pylist()} == {"short"}
     dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
     assert dropped == 3_002

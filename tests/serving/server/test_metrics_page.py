@@ -28,13 +28,13 @@ def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
                 for _ in range(40)
             ]
             url = f"http://127.0.0.1:{page.port}/metrics"
-            with urllib.request.urlopen(url, timeout=DEADLINE_S) as respond:
-                assert b"seen_total 1.0" in respond.read()
+            with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
+                assert b"seen_total 1.0" in response.read()
             only_other = urllib.request.Request(
                 f"{url}?name[]=other", headers={"Accept-Encoding": "gzip"}
             )
-            with urllib.request.urlopen(only_other, timeout=DEADLINE_S) as respond:
-                assert gzip.decompress(respond.read()).split()[-2:] == [b"other", b"0.0"]
+            with urllib.request.urlopen(only_other, timeout=DEADLINE_S) as response:
+                assert gzip.decompress(response.read()).split()[-2:] == [b"other", b"0.0"]
             silent[0].settimeout(DEADLINE_S)
             assert silent[0].recv(1) == b""  # ended, for the later ones
     finally:

@@ -97,9 +97,9 @@ def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
         ("candidate", CANDIDATE),
         (f"{CANDIDATE}@1", CANDIDATE),
     ):
-        respond = client.predict(CONTEXT, TWO, model=requested)
-        assert respond.model == name
-        np.testing.assert_array_equal(respond.probabilities, both.expected[name])
+        response = client.predict(CONTEXT, TWO, model=requested)
+        assert response.model == name
+        np.testing.assert_array_equal(response.probabilities, both.expected[name])
     with pytest.raises(PredictError, match=f"it serves '{MODEL}', '{CANDIDATE}'"):
         client.predict(CONTEXT, TWO, model="x")
     described = client.get_model("candidate")
@@ -198,8 +198,8 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
         seen.add(name)
 
     def ask_client(number: int) -> None:
-        respond = both.client.predict(CONTEXT, TWO, request_id=str(number))
-        check(respond.model, respond.probabilities)
+        response = both.client.predict(CONTEXT, TWO, request_id=str(number))
+        check(response.model, response.probabilities)
 
     with grpc.insecure_channel(server.target) as channel:
         call = channel.unary_unary(
@@ -211,8 +211,8 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
         def ask_plainly(number: int) -> None:
             request = named_request(CONTEXT, TWO)
             request.request_id = f"plain {number}"
-            respond = call(request, timeout=DEADLINE_S)
-            check(respond.model, respond.probabilities)
+            response = call(request, timeout=DEADLINE_S)
+            check(response.model, response.probabilities)
 
         threads = [
             threading.Thread(target=requesting, args=(ask, done, errors))

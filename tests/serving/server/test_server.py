@@ -91,7 +91,7 @@ def test_health_is_serving_from_ready_to_stop() -> None:
     server = world.server()
     server.start()
     with channel_to(server) as channel:
-        seen = (respond.status for respond in watch_health(channel))
+        seen = (response.status for response in watch_health(channel))
         assert next(seen) == NOT_SERVING
         assert health_of(channel, "") == NOT_SERVING
         with pytest.raises(grpc.RpcError) as rejected:
@@ -137,8 +137,8 @@ def test_reflection_lists_the_services(server: PredictServer) -> None:
     with channel_to(server) as channel:
         stub: Any = reflection_pb2_grpc.ServerReflectionStub(channel)
         request = reflection_pb2.ServerReflectionRequest(list_services="")
-        respond = next(stub.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S))
-    assert {service.name for service in respond.list_services_response.service} == {
+        response = next(stub.ServerReflectionInfo(iter([request]), timeout=DEADLINE_S))
+    assert {service.name for service in response.list_services_response.service} == {
         "trilith.serving.v1.Predict",
         "grpc.health.v1.Health",
         "grpc.reflection.v1alpha.ServerReflection",
@@ -181,7 +181,7 @@ def test_a_stop_lets_calls_in_flight_finish_and_takes_no_more(world: World) -> N
         predictor.resume.set()
         in_flight.join(DEADLINE_S)
         stopping.join(DEADLINE_S)
-    assert [len(respond.probabilities) for respond in answers] == [2]
+    assert [len(response.probabilities) for response in answers] == [2]
     assert stopped == [True]
     assert server.wait(DEADLINE_S)
 

@@ -114,10 +114,10 @@ def test_every_impression_is_learned_once(
 
             def visit(pause_s: float) -> None:
                 items = rng.sample(range(1, 7), 4)
-                respond = predict.predict({"user_id": 7}, [{"item_id": item} for item in items])
-                action = {"request_id": respond.request_id, "item": 1, "action": "click"}
+                response = predict.predict({"user_id": 7}, [{"item_id": item} for item in items])
+                action = {"request_id": response.request_id, "item": 1, "action": "click"}
                 client.append("actions", {**action, "event_ts_us": time.time_ns() // 1_000})
-                shown.append(respond.request_id)
+                shown.append(response.request_id)
                 time.sleep(pause_s)
 
             for request in range(REQUESTS):

@@ -118,7 +118,7 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
 
         actor = ray.remote(max_concurrency=2)(Faulty).remote()
         with pytest.raises(UnknownTableError) as caught:
-            call("shard-0.0", actor, "refuse", TIMEOUT_S)
+            call("shard-0.0", actor, "reject", TIMEOUT_S)
         assert type(caught.value) is UnknownTableError
         assert (caught.value.table, caught.value.known) == ("b", ["a"])
         with pytest.raises(ShardUnavailableError, match=r"no response to hang in 0\.1 s"):
@@ -126,7 +126,7 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
         with pytest.raises(ShardUnavailableError, match=r"shard-0\.0 is not responding"):
             call("shard-0.0", actor, "die", TIMEOUT_S)
         with pytest.raises(ShardUnavailableError, match="has not been started yet"):
-            call("shard-0.0", None, "refuse", TIMEOUT_S)
+            call("shard-0.0", None, "reject", TIMEOUT_S)
 
 
 def test_an_actor_that_is_asked_for_again_and_again_takes_no_memory(cluster: Cluster) -> None:

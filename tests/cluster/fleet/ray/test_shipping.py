@@ -59,7 +59,7 @@ def test_a_store_that_is_given_is_found_from_anywhere(
 
 
 @pytest.mark.parametrize(
-    ("section", "asked", "serve", "replicas"),
+    ("section", "requested", "serve", "replicas"),
     [(None, None, False, 0), (None, None, True, 1), (3, None, False, 3), (3, 1, True, 1)],
 )
 def test_replicas_are_those_asked_for(
