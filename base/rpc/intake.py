@@ -140,9 +140,9 @@ class Intake(grpc.ServerInterceptor):
             return self._rejection
         if self._tokens is None:
             return handler
-        rejection = self._tokens.rejection(
+        rejection = self._tokens.rejection(  # 1
             bearer_token(handler_call_details.invocation_metadata)
-        )  # 1
+        )
         return handler if rejection is None else self._turn_away(method, rejection)
 
     def look(self) -> None:

@@ -178,9 +178,9 @@ class Checkpoints:
             epoch, is_cut, counted = job.epochs.next(), False, None
             if job.fleet.stops_at_checkpoints:
                 is_cut, counted = self._cut_between_batches(epoch)
-            saved = self._seal(
+            saved = self._seal(  # 1
                 "seal a checkpoint", _SEAL_S, epoch, whole=whole, requested=requested
-            )  # 1
+            )
         saved.is_cut, saved.counted = is_cut, counted
         self._save(saved, whole=whole, requested=requested)  # 2
         return saved

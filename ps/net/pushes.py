@@ -95,7 +95,7 @@ class PushStream:
     def _collect(self) -> None:
         """Receive receipts until the stream ends. This runs in its own thread."""
         try:
-            for respond in self._call:
+            for response in self._call:
                 self._heard()
                 self._settle(response)
         except grpc.RpcError as error:

@@ -205,7 +205,7 @@ def test_a_new_fid_that_comes_often_fits_a_nearly_full_table() -> None:
         {"slots": (SlotPolicy(1, learning_rate=0.05),)},
         {"slots": (SlotPolicy(1, ttl_s=2),)},
         {"capacity_rows": 60, "on_full": "evict"},
-        {"optimizer": Sgd(0.1)},
+        {"rule": Sgd(0.1)},
     ],
     ids=["plain", "counted", "drawn", "own rate", "expiring", "evicting", "sgd"],
 )

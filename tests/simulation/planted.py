@@ -35,7 +35,7 @@ BUGS = {
     "finished": Bug(
         "the job counts as finished although a leader was replaced while it stopped",
         LastCheckpoint.commit,
-        "finished == job.leaders.routing_table.version and job.lifecycle.replaced is None",
+        "finished == job.leaders.routing_table.version",
         "finished is not None",
     ),
     "election": Bug(

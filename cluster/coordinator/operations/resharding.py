@@ -100,9 +100,9 @@ def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> 
         try:
             at = Cursor(job.epochs.next(), job.store.draw())
             chains = store.reshard(present, shards, at)  # 4
-            instances = _restored(
+            instances = _restored(  # 5
                 coordinator, specs, replace(present, shards=chains), requested
-            )  # 5
+            )
             generation = job.store.draw()
             led = _lead(job, instances, generation, requested)  # 6
             committed = _commit(coordinator, store, chains)  # 7

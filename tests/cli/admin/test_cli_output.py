@@ -11,7 +11,7 @@ import typer
 from tests.cli.admin.commands import run
 from tests.cluster.admin.job import STATUS
 from trilith.base import section
-from trilith.cli.admin import formatting
+from trilith.cli.admin import screen
 from trilith.cli.admin.options import seconds_of, size_of
 
 if TYPE_CHECKING:
@@ -47,9 +47,9 @@ def test_many_partitions_are_shown_by_what_they_come_to(
 ) -> None:
     shown = run("list", "-t", server.address).output
     assert "clicks/0 at 3,000" in shown
-    assert formatting.positions({"a.csv@0123456789ab+12": 1_000}) == "a.csv at 1,000"
-    assert formatting.positions({"a": 1, "b": 2, "c": 3, "d": 4}) == "10 records of 4 partitions"
-    assert formatting.positions({}) == "–"
+    assert screen.positions({"a.csv@0123456789ab+12": 1_000}) == "a.csv at 1,000"
+    assert screen.positions({"a": 1, "b": 2, "c": 3, "d": 4}) == "10 records of 4 partitions"
+    assert screen.positions({}) == "–"
 
 
 @pytest.mark.parametrize(
