@@ -1,4 +1,4 @@
-"""Resolve a job's train, serve, store, init_from and cluster sections for its plan."""
+"""Resolve a job file's train, serve, store, init_from and cluster sections into run-time settings."""
 
 from __future__ import annotations
 

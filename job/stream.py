@@ -103,8 +103,7 @@ def passes(
     partitions: The partitions to read, by their names in the first pass.
     states: The stream offsets that each shard has applied.
     skips: Offset ranges to leave out.
-    unread: Collects read failures.
-    only_uneven, is_over, windows: See StreamReader.
+    unread: Collects read failures. The remaining arguments are passed on to StreamReader.
     """
     source, stage = source_of(plan.source, partitions)
     recognise(source, partitions)

@@ -1,4 +1,4 @@
-"""Compile the kernels that a plan needs before the job starts, by running them on synthetic rows."""
+"""Compile the numba kernels that a job needs before it starts, by running them on synthetic rows."""
 
 from __future__ import annotations
 
@@ -65,10 +65,9 @@ _MEMORY_BYTES = 1 << 20
 def warm_up(
     plan: Plan, on_step: Callable[[str], None] | None = None, duty: ProcessRole = "everything"
 ) -> None:
-    """Compile the kernels that a process in this role needs, or load them from the cache.
+    """Compile the numba kernels that a process in the role `duty` needs, or load them from the cache.
 
-    `on_step` receives progress messages. The first run on a machine takes up to a minute, later runs a
-    second.
+    `on_step` gets progress messages. This takes up to a minute on a machine's first run, later a second.
     """
     notify = on_step or (lambda _: None)
     plan = _without_encoders(plan)

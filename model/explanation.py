@@ -171,7 +171,7 @@ class _Masked:
 
 
 def _masked(column: FidColumn, slot: int, there: Bool) -> FidColumn:
-    """Repeat one example's IDs for each entry of `there` (bool[k]), using an unknown ID where it is False."""
+    """Repeat one example's IDs once per entry of `there` (bool[k]), as unknown IDs for the False entries."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
     fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)
     each = len(column.fids)

@@ -101,7 +101,7 @@ class Loss:
         return _log_odds(mean)
 
     def by_score(self, errors: F32, known: F32) -> F32:  # noqa: ARG002
-        """Convert gradients with respect to the logits into gradients with respect to the scores."""
+        """Convert gradients with respect to the logits into gradients with respect to the raw model output."""
         return errors
 
 
@@ -156,7 +156,6 @@ class _LossOfAmounts(Loss):
     is_of_amounts = True
 
     def _variance(self, means: F32) -> F32:
-        """Return the distribution's variance at the given means."""
         raise NotImplementedError
 
     def predictions(self, logits: F32) -> F32:
@@ -266,14 +265,13 @@ class Squared(Loss):
         return mean
 
     def by_score(self, errors: F32, known: F32) -> F32:
-        """Return the score gradients of the loss, normalized by the label variance."""
+        """Convert logit gradients to gradients of the raw model output, normalized by the label spread."""
         if known[2] <= 0:
             return np.zeros_like(errors)
         return _bounded(errors * np.float32(0.5 / math.sqrt(known[2])))
 
 
 def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
-    """Return the weighted count and mean of a non-empty array, as float32[2]."""
     if weights is None:
         return np.array([len(values), values.mean()], np.float32)
     count = float(weights.sum(dtype=np.float64))

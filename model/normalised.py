@@ -129,7 +129,7 @@ class Normaliser:
         return out
 
     def graph(self, numbers: Value, known: F32) -> Value:
-        """Add the equivalent of scores() to an ONNX graph, as a sum of clipped linear segments."""
+        """Add quantile normalization (see scores()) to an ONNX graph, as a sum of clipped linear segments."""
         if not self.names:
             return numbers
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
@@ -228,7 +228,6 @@ class Normalised:
         return scores.scaled((far - offsets) / _FAR, offsets + self._shift)
 
     def _scored(self, inputs: Inputs) -> Inputs:
-        """Return the inputs with their numeric features quantile-normalized."""
         batch = inputs.batch
         learning = batch.labels is not None
         self._quantiles = self._normaliser.gradient(batch.dense) if learning else {}
@@ -265,9 +264,9 @@ class Normalised:
 
 
 class NormalisedLayers(Normalised):
-    """Input normalization and base-rate offset for a factorization machine with dense layers on top.
+    """A wrapper that normalizes inputs and adds the base-rate logit, for a factorization machine with layers.
 
-    The per-example learner updates the label statistics.
+    It does not update the running label mean, because the per-example learner does that.
     """
 
     def __init__(

@@ -89,7 +89,6 @@ def _seconds(column: Any) -> F64:
 
 
 def _json(value: Any) -> str:
-    """Serialize an object as JSON, converting unsupported values to strings."""
     return json.dumps(
         dict(value) if isinstance(value, list) else value, default=text_of, ensure_ascii=False
     )

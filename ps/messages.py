@@ -81,10 +81,10 @@ class Push:
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
-    """The result of a pull. The caller owns the arrays.
+    """The weights that a worker read (pulled) from the shards. The caller owns the arrays.
 
     rows: float32[n, width] by table, in request order.
-    versions: The number of pushes that each responding shard had applied.
+    versions: The number of gradient pushes that each responding shard had applied.
     """
 
     rows: Mapping[str, F32]
@@ -96,17 +96,17 @@ class Pulled:
 class ExamplePush:
     """A batch of raw examples that the shard trains on one at a time, in one table.
 
-    fids: uint64[m], ordered by example and then by field. offsets: int64[n + 1], the start of each example.
-    fields: Fields per example. field_offsets: int64[n * fields + 1], or None if each field has one fid.
-    values: float32[m] multipliers of the weights, None for 1. distinct: No example repeats a fid (unchecked).
+    fids: uint64[m] feature IDs, by example and then by field. offsets: int64[n + 1], each example's start.
+    fields: Fields per example. field_offsets: int64[n * fields + 1], or None if each field has one ID.
+    values: float32[m] multipliers of the weights, None for 1. distinct: No example repeats an ID (unchecked).
     inputs: float32[n, k], the inputs to the variable `dense`, which is float32[1 + k] with the bias first.
     labels: float32[n], in the form that `loss` (ps.kernels.losses) expects.
     known: The dense variable with overall label statistics, which is skipped if it does not exist.
     importance: Optional float32[n] sample weights. logits: Optional float32[n] logit terms from other layers.
     vectors: Those layers' row gradients, applied after the examples to the rows that exist by then.
-    statistics: Gradients of other dense variables. observed: Derives more from the pre-update predictions.
+    statistics: Gradients of other dense variables. observed: Computes more of them from the predictions.
     slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
-    origin: The origin of `vectors` and `statistics`. The first four fields and `state` are as in Push.
+    origin: The weight version behind `vectors` and `statistics`. Push describes the remaining fields.
     """
 
     spans: Spans
@@ -137,7 +137,7 @@ class ExamplePush:
 
 @dataclass(frozen=True, slots=True)
 class PushReceipt:
-    """The outcome of a push. `applied` is False if the shard had already applied the same offsets."""
+    """A shard's response to a gradient push. `applied` is False if it had already applied that batch."""
 
     applied: bool
     rows_created: int = 0

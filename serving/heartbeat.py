@@ -1,4 +1,4 @@
-"""A replica's heartbeat and the desired state sent in reply. Both carry full states, not events."""
+"""A serving replica's heartbeat and the coordinator's reply. Each holds a full state, not only changes."""
 
 from __future__ import annotations
 
@@ -80,5 +80,5 @@ class ReplicaCoordination(Protocol):
     """
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
-        """Send a heartbeat and receive the desired state."""
+        """Send a replica's heartbeat to the coordinator, and return the coordinator's instructions."""
         ...

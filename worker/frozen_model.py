@@ -50,13 +50,12 @@ class FrozenPredictions(NamedTuple):
 
 
 class FrozenModel:
-    """A delayed copy of the model that follows one worker's stream. Not thread-safe."""
+    """An older copy of the model, to compare with the live model on one worker's data. Not thread-safe."""
 
     def __init__(
         self, frozen_s: float, model: Model, layout: FeatureLayout, share: float = 0.02
     ) -> None:
-        """Create the delayed copy, which lags by `frozen_s` seconds of event time and uses `model`
-        exclusively.
+        """Create a model copy that lags by `frozen_s` seconds of event time. `model` must not be shared.
 
         share: The fraction of examples to predict again. A prediction costs about a third of training.
         """
@@ -75,9 +74,9 @@ class FrozenModel:
         self._rows_copied = 0
 
     def begin(self, shards: Sequence[ShardHandle]) -> None:
-        """Discard the frozen weights, and take future copies from these shards.
+        """Discard the frozen weights, and copy future weights from these shards.
 
-        Remote shards disable the comparison, because a copy would have to cross the network.
+        If any shard is remote, no copy is made, because it would have to cross the network.
         """
         here = [shard for shard in shards if isinstance(shard, WeightsShard)]
         self._shards = here if len(here) == len(shards) else ()
@@ -104,13 +103,13 @@ class FrozenModel:
 
     @property
     def _has_budget(self) -> bool:
-        """Whether enough training has been done to pay for another weight copy and its predictions."""
+        """Whether enough examples have been trained on to justify the cost of another weight copy."""
         return (
             self._examples >= _LEAST_EXAMPLES and self._rows >= self._rows_copied + _ROWS_PER_COPY
         )
 
     def freeze(self) -> None:
-        """Copy the current weights. If there are too many, stop comparing."""
+        """Copy the current weights. If the model is too large to copy, disable the frozen model."""
         most_rows = _MOST_ROWS // max(1, len(self._shards))
         found = [shard.weights(most_rows) for shard in self._shards]
         copies = [copy for copy in found if copy is not None]
@@ -133,7 +132,7 @@ class FrozenModel:
         return loss_of(self._model).predictions(logits)
 
     def _predict_due(self, batch: Batch) -> FrozenPredictions | None:
-        """Predict with the frozen weights on examples for which their age is 1 to 1.5 times the delay."""
+        """Predict with the frozen weights on examples that are 1 to 1.5 times `frozen_s` newer than them."""
         age_us = batch.event_ts_us - self._frozen_us
         ripe = np.flatnonzero((age_us >= self._delay_us) & (age_us < _LATEST * self._delay_us))
         rows: I64 = ripe[: int(self._examples)]

@@ -1,4 +1,4 @@
-"""Learners, which turn batches into pushes in stream order and report each batch's outcome."""
+"""Learners, which train on batches in stream order, send the updates to the shards and report the results."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 
 class Ready(NamedTuple):
-    """A batch that is ready for a learner, with its deduplicated feature IDs by table (`lookups`).
+    """A batch that is ready for training, with its deduplicated feature IDs by table (`lookups`).
 
-    `state` holds the updates to push with the gradients. `flat` holds the feature IDs ordered by example.
+    state: State table updates to send with the gradients. flat: The feature IDs ordered by example.
     """
 
     prepared: Prepared
@@ -63,12 +63,12 @@ class Learner(Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether advance() must be called before the next offer()."""
+        """Whether the queue is full, so that advance() must be called before offer() adds another batch."""
         ...
 
     @property
     def has_next(self) -> bool:
-        """Whether a batch is waiting to be computed."""
+        """Whether a queued batch is waiting to be trained on."""
         ...
 
     def offer(self, ready: Ready) -> None:
@@ -76,7 +76,7 @@ class Learner(Protocol):
         ...
 
     def advance(self) -> None:
-        """Compute the next batch and start its push. Requires `has_next`."""
+        """Compute the next queued batch's gradients and start sending them. Requires `has_next`."""
         ...
 
     def collect(self) -> Sequence[Outcome]:
@@ -84,18 +84,19 @@ class Learner(Protocol):
         ...
 
     def land(self) -> None:
-        """Wait until no push is in flight."""
+        """Wait until no gradient update is on its way to the shards."""
         ...
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Stop making calls, and return the uncollected outcomes and the outcomes of unacknowledged pushes.
+        """Stop training. Return the results that collect() has not returned, and those of unconfirmed
+        batches.
 
-        An unacknowledged push may or may not have reached the shards. Its outcome assumes that it did.
+        An unconfirmed batch's gradients may or may not have reached the shards. Its result assumes they did.
         """
         ...
 
     def sweep(self, deadline_s: float) -> bool:
-        """After close(), wait until no push is in flight. Return False on timeout."""
+        """After close(), wait until no gradient update is on its way to the shards. Return False on timeout."""
         ...
 
 
@@ -134,7 +135,7 @@ class ForwardingLearner:
 
 
 class SynchronousLearner:
-    """A Learner that makes one call at a time, pulling only after the previous push is acknowledged."""
+    """A Learner without pipelining: it reads weights only after the shards confirm its previous update."""
 
     needs_lookups = True
 
@@ -235,7 +236,7 @@ class BatchLearner(SynchronousLearner):
 
 
 def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Yield batches with their lookups, which are built ahead on the reader thread."""
+    """Yield each batch with its deduplicated feature IDs, which are computed ahead on the reader thread."""
     lookups = LookupBuilder(layout.tables)
     try:
         for prepared in batches:
@@ -246,7 +247,7 @@ def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator
 
 
 def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
-    """Yield batches without lookups, for a learner that looks up rows itself."""
+    """Yield batches without deduplicating their feature IDs, for a learner that looks up rows itself."""
     try:
         for prepared in batches:
             yield Ready(prepared, {})

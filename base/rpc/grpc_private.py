@@ -117,14 +117,14 @@ class NewCall:
 
 
 class IdleWork(Protocol):
-    """A queue of work that the accepting thread does between events."""
+    """A queue of work that the gRPC server's event loop thread runs while it is idle."""
 
     def __len__(self) -> int:
         """Return the number of queued items."""
         ...
 
     def respond_one(self) -> None:
-        """Do one item of work. This must not raise."""
+        """Process one queued work item. Implementations must not raise."""
         ...
 
 

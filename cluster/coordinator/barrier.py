@@ -28,12 +28,12 @@ def paused_workers(
 
     1. Tell the workers to pause.
     2. Wait until every live worker confirms.
-    3. Compare the shards' offsets. If they differ, a replaced shard is behind: let the workers retrain it and
-    start over. Workers paused by an operator also retrain it, but go no further.
+    3. If the shards' offsets differ, a replaced shard is behind: let the workers resend the missing updates,
+    and start over. Workers that an operator paused also resend them, but train no further.
     4. Resume the workers, even after an error.
 
-    `what` prefixes error messages, and `requested` receives wait reports. Raises JobBusyError after
-    `deadline_s`, or OperationCancelledError; the workers then continue as before.
+    `what` prefixes error messages, and `requested` is told what the pause is waiting for. Raises JobBusyError
+    after `deadline_s`, or OperationCancelledError; the workers then continue as before.
     """
     by_s = job.clock.monotonic_s() + deadline_s
     while True:
@@ -50,7 +50,7 @@ def paused_workers(
             job.fleet.nudge()
         if job.clock.monotonic_s() >= by_s:
             raise JobBusyError(
-                f"{what}: the shards are still at different stream positions after {deadline_s:g} s, "
+                f"{what}: the shards are still at different stream offsets after {deadline_s:g} s, "
                 "because a replaced shard has not caught up; check the job's status and try again"
             )
         requested.waits_for("a replaced shard to catch up")

@@ -23,7 +23,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """The chosen leader. It already leads (adopt), is up to date (promote), or needs a checkpoint (restore)."""
+    """A shard's chosen leader. `how` is adopt (already leads), promote (up to date) or restore (must reload)."""
 
     how: Literal["adopt", "promote", "restore"]
     candidate: Candidate

@@ -43,7 +43,7 @@ def poll_s(shards: int) -> float:
 
 
 def metrics_age_s(workers: int) -> float:
-    """Return for how many seconds the job status may reuse cached training metrics."""
+    """Return the number of seconds for which the job status may reuse cached training metrics."""
     return workers / _MERGED_PER_S if workers > _ALWAYS_MERGED else 0.0
 
 

@@ -1,4 +1,4 @@
-"""Choose the checkpoint from which a job resumes, and whether its processes' state is still usable."""
+"""Choose the checkpoint from which a job resumes, and decide whether running shards must reload it."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _BY_PLACE = (
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The state from which a job resumes.
+    """The checkpoint from which a job resumes. `manifest` is None for a new model.
 
-    manifest, chains: The checkpoint. `manifest` is None for a new model. newest: The highest epoch ever used.
+    chains: Each shard's checkpoint files. newest: The highest model version ever used.
     is_new: The checkpoint is not the store's newest, so it is committed at once and shards must be restored.
     """
 
@@ -47,7 +47,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class FittedPlan:
-    """A job plan adapted to a stored model, with messages about changed features and an optional warm start."""
+    """A job configuration adapted to a checkpoint, with messages about changed features and any warm start."""
 
     plan: Plan
     changes: tuple[str, ...] = ()
@@ -55,7 +55,7 @@ class FittedPlan:
 
 
 def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> FittedPlan:
-    """Adapt a job file's plan to the checkpoint that it resumes or warm-starts from.
+    """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
 
     Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
@@ -79,8 +79,7 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
 
 
 def with_pinned_encoders(plan: Plan) -> Plan:
-    """Return the plan with its text encoder versions pinned, so that all processes and later runs use the
-    same ones.
+    """Return the job configuration with its text encoders pinned to one version for all processes and runs.
 
     Downloads the encoders if necessary. Raises JobFileError.
     """
@@ -113,7 +112,7 @@ def recover(
     start: WarmStart | None = None,
     damaged: set[str] | None = None,
 ) -> Recovery:
-    """Choose the checkpoint to resume from, or write the warm start `start`.
+    """Choose the checkpoint to resume from, or write `start` as the first checkpoint of a warm-started job.
 
     A replacement coordinator (`successor`) ignores `wanted`, and uses the newest checkpoint and its shard
     count. Checkpoints that need a `damaged` file are skipped. Raises IncompatibleModelError,

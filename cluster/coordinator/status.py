@@ -30,7 +30,7 @@ def job_status(
     guard: GuardStatus | None = None,
     models: Sequence[ServedModel] = (),
 ) -> JobStatus:
-    """Return the job's status. `doing` overrides its state while an operation runs."""
+    """Return the job's status. If given, `doing` names a running operation and is reported as the state."""
     job = coordinator.job
     shards = shard_statuses(coordinator)
     stream = (

@@ -96,7 +96,7 @@ class Supervisor:
             reported = fault
 
     def watch(self) -> None:
-        """Run the loop that wakes the supervisor and the elections when a process starts or exits."""
+        """Run the loop that triggers supervision and leader election whenever a process starts or exits."""
         job = self._job
         while not job.lifecycle.stopped.is_set():
             if job.fleet.wait_for_change(POLL_S):
@@ -104,7 +104,9 @@ class Supervisor:
                 self._leadership.look_again()
 
     def step(self) -> None:
-        """Check leaders, statuses, standbys, partitions and surplus processes once. Raises FencedError."""
+        """Check the shard leaders, standbys, stream partitions and surplus processes once. Raises
+        FencedError.
+        """
         if not self._leadership.is_suspended:
             self._review_leaders()
         if self._is_poll_due():
@@ -162,7 +164,7 @@ class Supervisor:
             self._leadership.ensure(shard, avoid=led.process)
 
     def _silent(self, suspected: Mapping[int, ShardLeader]) -> list[int]:
-        """Return the suspected shards whose leader is unresponsive or disagrees with the routing table."""
+        """Return the shards in `suspected` whose leader does not respond or contradicts the routing table."""
         if not suspected:
             return []
         has_standbys = all(len(self._job.fleet.instances(shard)) > 1 for shard in suspected)

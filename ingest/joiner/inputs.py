@@ -47,7 +47,7 @@ class SharedSource(Protocol):
     has_new_partitions: bool
 
     def own(self, chunk: EventChunk) -> EventChunk:
-        """Return a chunk with only this joiner's rows in its columns. Raises SourceError."""
+        """Return the chunk with only the records assigned to this joiner. Raises SourceError."""
         ...
 
 
@@ -85,7 +85,7 @@ class _Partition:
 
     newest_us: The latest trusted event time read from this partition.
     vouched_us: The latest event time read from any partition before this partition's last empty poll.
-    listened_s, quiet_from_s: Seconds spent polling, excluding pauses, and that value when it became idle.
+    listened_s: Seconds spent polling, excluding pauses. quiet_from_s: `listened_s` when it became idle.
     """
 
     stream: str
@@ -113,7 +113,6 @@ class _Partition:
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
     def hear(self, response: _Poll) -> None:
-        """Record a poll's time and whether it returned records."""
         passed_s, self.responded_s = response.responded_s - self.responded_s, response.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
         if passed_s > _MOMENT_S:
@@ -162,7 +161,7 @@ class JoinInputs:
     ) -> None:
         """Start reading the streams.
 
-        positions, newest_us: The start offsets by stream, and the latest event time read before them.
+        positions: The start offsets by stream. newest_us: The latest event time read before those offsets.
         max_ahead_us: How far a valid event time may be ahead of the append time, or else of the read time.
         away_us: How long the joiner was down before this start.
         """
@@ -200,7 +199,7 @@ class JoinInputs:
 
     @property
     def held_back_s(self) -> float:
-        """The number of seconds by which the watermark is currently delayed because of recent pauses."""
+        """The number of seconds by which the watermark is delayed because partitions recently stalled."""
         held = (sum(pause.length_us for pause in one.pauses) for one in self._partitions.values())
         return max(held, default=0) / 1e6
 

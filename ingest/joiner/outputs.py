@@ -48,7 +48,7 @@ class Outputs:
 
     @property
     def last_sequence(self) -> int:
-        """The highest sequence number of any sink."""
+        """The highest batch sequence number that any output partition has stored."""
         return max(sink.last_sequence for sink in self._sinks)
 
     def append(self, examples: pa.RecordBatch, sequence: int, partitions: int, column: str) -> None:

@@ -108,7 +108,7 @@ class _Types:
             self._observe(json.loads(text), "")
 
     def of(self, schema: Any, namespace: str, depth: int) -> _Type:
-        """Rewrite a type that is nested in `depth` records."""
+        """Rewrite an Avro type into a form that is safe to decode. `depth` is its nesting level in records."""
         if not depth:
             self._observe(schema, namespace)
         if isinstance(schema, list):

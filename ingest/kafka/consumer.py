@@ -35,12 +35,12 @@ _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOT
 
 @dataclass(slots=True, eq=False)
 class PartitionRead:
-    """The read state of one open partition.
+    """The read state of one open Kafka partition.
 
-    next, heard_s: The offset after the last queued message, and the listening time of the last response.
-    is_at_end, is_gone: All messages up to `end` were fetched, or the next message does not exist.
-    is_paused, is_replaced: The queue is full, or the partition was closed or reopened.
-    fault, thread: The broker's last response if it was an error, and the thread that last took messages.
+    next: The offset after the last queued message. heard_s: The listening time at the last response.
+    is_at_end: All messages up to `end` were fetched. is_gone: The next message does not exist.
+    is_paused: The queue is full. is_replaced: The partition was closed or reopened.
+    fault: The broker's last response, if it was an error. thread: The thread that last took messages.
     cut_off_at: The offset at which the log was truncated, if that is below the read position.
     """
 
@@ -86,7 +86,7 @@ class TopicConsumer:
             return own
 
     def close(self, partition: int, opened: PartitionRead | None = None) -> None:
-        """Stop reading a partition. If `opened` is given, do so only if it is still the current read."""
+        """Stop reading a partition, unless it was reopened after the open() call that returned `opened`."""
         with self._lock:
             if opened is None or self._readings.get(partition) is opened:
                 self._drop(partition)

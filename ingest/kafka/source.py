@@ -61,7 +61,7 @@ _ANOTHER = "the topic was deleted and recreated with the same name. Rename the j
 class KafkaView:
     """The settings for reading a Kafka topic.
 
-    columns, follow, begin: The columns (None for all), whether to await new messages, and where to start.
+    columns: The columns to read, or None for all. follow: Wait for new messages. begin: Where to start.
     skip_lost: Skip deleted messages instead of raising an error.
     vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
     counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
@@ -124,7 +124,7 @@ class KafkaTopicSource:
         return []
 
     def records(self, partition: str) -> int:
-        """Return a partition's length according to the broker, including deleted messages."""
+        """Return the number of records ever written to a partition, including those that were deleted."""
         number, first = self._parsed(partition)
         return max(0, self._bounds(number)[1] - first) * self._payload.stride
 
@@ -294,11 +294,10 @@ class KafkaTopicSource:
     def _next_left(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
-        """Return the offset at which to resume after the broker reported `offset` as missing. Raises
+        """Return the offset at which to resume after the broker reported `offset` missing. Raises
         SourceError.
 
-        silent_s, cut_off_at: The time since the last message, and the offset at which the log was truncated,
-            if any.
+        silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
         """
         number, _ = self._parsed(partition)
         oldest, end = self._bounds(number)
@@ -321,8 +320,7 @@ class KafkaTopicSource:
         return oldest
 
     def _outlast(self, partition: str, offset: int, end: int, *, is_same: bool) -> None:
-        """Handle a Kafka partition that now ends before the read offset: warn if skip_lost is set, or else
-        raise.
+        """Raise, or warn if skip_lost is set, because a Kafka partition now ends before the read offset.
 
         is_same: Whether the topic is known to be the same one, and not a recreated topic with the same name.
         """

@@ -103,9 +103,7 @@ class LogStreams:
         return LogSink(self.stream(name), producer)
 
     def take_up(self) -> None:
-        """Reopen the streams whose previous writer sent heartbeats, so that their readers get heartbeats
-        again.
-        """
+        """Reopen the streams whose previous writer sent heartbeats, so that the heartbeats resume."""
         for name in self.names():
             try:
                 if LogReader(self.folder / name).writer_heartbeat()[1]:

@@ -18,12 +18,12 @@ _PARTITION = re.compile(r".*@(?P<identity>[0-9a-f]{12})(?:\+(?P<first>[0-9]+))?"
 
 
 def partition_name(log: str, identity: str, first: int) -> str:
-    """Return the name of the partition that starts at a log's record `first`."""
+    """Return the partition name NAME@IDENTITY+FIRST for an event log that is read from offset `first`."""
     return f"{log}@{identity}" + (f"+{first}" if first else "")
 
 
 def log_of(partition: str) -> tuple[str, int] | None:
-    """Parse a partition name into its log's identity and first record, or return None."""
+    """Parse a partition name into (log ID, first offset), or return None if it has another format."""
     found = _PARTITION.fullmatch(partition)
     return None if found is None else (found["identity"], int(found["first"] or 0))
 

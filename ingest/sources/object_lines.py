@@ -40,9 +40,7 @@ class ObjectLines:
         self._first_member = _FIRST_MEMBER
 
     def lines(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield the text as JSON lines, in blocks. Empty blocks, which signal an idle file, are passed
-        through.
-        """
+        """Yield the text as chunks of JSON lines. An empty chunk means an idle file and is passed through."""
         head = b""
         for block in blocks:
             if not block:

@@ -185,7 +185,8 @@ class _SyntheticSource(ABC, Generic[SpecT]):
             raise SourceError(
                 partition,
                 0,
-                f"there is no such partition; there are {len(names)}, the last is {names[-1]}",
+                f"there is no such partition; the synthetic source has {len(names)}, ending with "
+                f"{names[-1]}",
             )
         number = names.index(partition)
         total = self._records_of(number)

@@ -1,4 +1,4 @@
-"""Build a plan from the job file alone, without data, store, broker or secrets, as in an image build."""
+"""Resolve a job file without access to its data, store, broker or secrets, as in a container image build."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _Environment(dict[str, str]):
 
 
 def standalone_plan_of(file: Path) -> Plan | None:
-    """Return a job file's plan, or None if the plan depends on a base model's store. Raises JobFileError."""
+    """Return a job file's configuration, or None if that needs a base model's store. Raises JobFileError."""
     environment = _Environment(file)
     job = _job_of(read_document(file, environment), environment)
     if job.settings.base is not None:

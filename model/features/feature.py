@@ -129,7 +129,7 @@ class Feature:
         return self
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings to hash into the fingerprint. Unset options from later releases are omitted."""
+        """Return the feature's settings for the model fingerprint. Newer options are omitted if unset."""
         mine: Any = self
         settings = asdict(mine)
         if self.attribute_of is None:
@@ -146,7 +146,7 @@ class Feature:
 
 
 class FidFeature(Feature):
-    """A categorical feature, whose IDs have embeddings. `has_own_rows` is False if it reuses another's."""
+    """A categorical feature with embeddings. `has_own_rows` is False if it shares another feature's."""
 
     __slots__ = ()
 
@@ -219,7 +219,7 @@ class DenseFeature(Feature):
 
     @property
     def inputs(self) -> tuple[str, ...]:
-        """The names of the feature's dense inputs. All but the first are prefixed with their index and a tab."""
+        """The names of the feature's dense inputs: NAME, then 1<tab>NAME, 2<tab>NAME and so on."""
         return (self.name, *(f"{at}\t{self.name}" for at in range(1, self.size)))
 
     def check_request(self, rows: InputRows) -> None:

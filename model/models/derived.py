@@ -77,7 +77,6 @@ def projection_of(feature: str) -> str:
 
 
 def _projected(feature: str) -> str:
-    """Return the name of the field that holds a vector feature's projected embedding."""
     return f"projected\t{feature}"
 
 

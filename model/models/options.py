@@ -103,7 +103,7 @@ class ModelOptions:
 
     @property
     def loads(self) -> tuple[str, ...]:
-        """The names of the external code that the model runs."""
+        """The names of any external code that this kind of model loads and runs."""
         return ()
 
     def in_job(self, folder: Path, seed: int) -> Self:

@@ -25,7 +25,10 @@ class PackedMlp:
     """An inference-only MLP that repacks its weights for speed once per model version. Not thread-safe."""
 
     def __init__(self, layers: Sequence[tuple[str, str]], widths: Sequence[int], out: str) -> None:
-        """Take each layer's (weight, bias) names, the input and layer widths, and the output weight's name."""
+        """Create the MLP from its variable names: (weight, bias) per layer, and `out` for the output weight.
+
+        widths: The input width, followed by each layer's width.
+        """
         self._names = [name for layer in layers for name in layer] + [out]
         hidden = [rounded_up(width, COLUMNS) for width in widths[1:]]
         self._widths = np.array([widths[0], *hidden], np.int64)

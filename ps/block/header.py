@@ -1,4 +1,4 @@
-"""Create, merge and apply block headers. A header is all of a block except its rows."""
+"""Create, merge and apply the headers of model updates. A header holds everything except the table rows."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _PERIOD_BYTES = 8
 def new_header(
     spec: ShardSpec, progress: Progress, tables: Tables, sealed_us: int, *, base: bool
 ) -> Block:
-    """Return the header of the shard's current epoch, without dense variables and filters."""
+    """Return an update header for the shard's current version, without dense variables or admission counts."""
     return Block(
         model=spec.model,
         shard=spec.shard,
@@ -59,24 +59,24 @@ def filter_deltas(
 
 
 def check_origin(spec: ShardSpec, block: Block) -> None:
-    """Raise ForeignBlockError if the block belongs to another shard or model."""
+    """Raise ForeignBlockError if a model update belongs to another shard or model."""
     if (block.model, block.shard) != (spec.model, spec.shard):
         raise ForeignBlockError(
-            f"a block of model {block.model} shard {block.shard} cannot be applied to model "
+            f"an update of model {block.model} shard {block.shard} cannot be applied to model "
             f"{spec.model} shard {spec.shard}; point the reader at its own shard's log"
         )
 
 
 def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
-    """Return True if a block of changes comes next for this shard, and False if it was already applied.
+    """Return True if a model update is the next one for this shard, and False if it was already applied.
 
-    Raises ForeignBlockError or BlockGapError if the block is out of sequence, and SpecError if it is a full
+    Raises ForeignBlockError or BlockGapError if the update is out of sequence, and SpecError if it is a full
     snapshot and the shard already has rows.
     """
     if block.generation < progress.generation:
         raise ForeignBlockError(
-            f"the block is from generation {block.generation}, but this reader follows generation "
-            f"{progress.generation}; the sender has been replaced"
+            f"rejected a model update from a replaced shard leader (generation {block.generation}); "
+            f"this reader already follows the newer leader of generation {progress.generation}"
         )
     same = block.generation == progress.generation
     if block.epoch <= progress.epoch and same:
@@ -84,15 +84,16 @@ def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
     if block.base:
         if any(len(table) for table in tables.values()):
             raise SpecError(
-                "a base block can be applied only to an empty shard; create a new shard"
+                "a base snapshot can be applied only to an empty shard; create a new shard"
             )
     elif block.follows != progress.cursor and progress.epoch > 0:
         if not same:
             # A restored shard may be behind its reader, so the reader needs a full base block.
             raise ForeignBlockError(
-                f"the block of generation {block.generation} follows epoch {block.follows.epoch} of "
-                f"generation {block.follows.generation}, but this reader is at epoch {progress.epoch} "
-                f"of generation {progress.generation}; reload from a base snapshot"
+                f"a model update from leader generation {block.generation} follows version "
+                f"{block.follows.epoch} of generation {block.follows.generation}, but this reader has "
+                f"version {progress.epoch} of generation {progress.generation}; reload from a base "
+                "snapshot"
             )
         raise BlockGapError(block.shard, progress.epoch + 1, block.follows.epoch + 1)
     elif block.follows.epoch != progress.epoch:
@@ -101,7 +102,7 @@ def is_next(block: Block, progress: Progress, tables: Tables) -> bool:
 
 
 def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseStore) -> None:
-    """Apply the header of a validated block to a shard's state."""
+    """Apply the header (everything except table rows) of a validated model update to a shard's state."""
     dense.restore(block.dense)
     for name, change in block.filters.items():
         tables[name].admission.apply(change, replace=block.base)
@@ -115,24 +116,23 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
 
 
 def header_of(block: Block) -> Block:
-    """Return the block without its rows."""
+    """Return the header of a model update: a copy of the update without its table rows."""
     return replace(block, tables={})
 
 
 def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Block:
-    """Merge the header of a block of changes into the accumulated header `before`, and return the result.
+    """Merge an incremental update's header into the accumulated header `before`, and return the result.
 
-    The block's offsets, owners, clocks, counters, dense variables and filter counts override the earlier
-    ones. ingest_us is the oldest of the blocks. If `before` is a base snapshot's header, so is the result.
-    For the first block, `before` is None, and the block must follow `at` if that is given.
-
-    Raises ForeignBlockError for a snapshot or another shard's block, and BlockGapError for a gap.
+    The update's stream offsets, partition owners, clocks, counters, dense variables and admission counts
+    override the earlier ones. The oldest ingest_us is kept. If `before` is a base snapshot's header, so is
+    the result. For the first update, `before` is None, and the update must follow the version `at`, if given.
+    Raises ForeignBlockError for a snapshot or another shard's update, and BlockGapError for a gap.
     """
     cursor = before.cursor if before is not None else at
     if block.base or (before is not None and before.shard != block.shard):
         raise ForeignBlockError(
-            f"cannot merge {'a base' if block.base else 'a block'} of shard {block.shard} here; only "
-            "consecutive incremental blocks of one shard can be merged"
+            f"cannot merge {'a base snapshot' if block.base else 'an update'} of shard {block.shard}; "
+            "only consecutive incremental updates of one shard can be merged"
         )
     if cursor is not None and block.follows != cursor:
         raise BlockGapError(block.shard, cursor.epoch + 1, block.epoch)
@@ -156,23 +156,22 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
 
 
 def as_base(folded: Block) -> Block:
-    """Convert the merged headers of all of a shard's blocks into the header of a base snapshot."""
+    """Convert the merged headers of all of a shard's model updates into the header of a base snapshot."""
     filters = {name: _counting(change) for name, change in folded.filters.items()}
     return replace(folded, base=True, after=None, tables={}, filters=filters)
 
 
 def fold_onto_base(base: Block | None, block: Block) -> Block:
-    """Merge a block's header into a base snapshot's header. `base` is None for the shard's first block."""
+    """Merge a model update's header into a base snapshot's. `base` is None for the shard's first update."""
     return as_base(fold(None, block)) if base is None else fold(base, block)
 
 
 def merged_filter(
     before: FilterDelta | None, change: FilterDelta, *, counting_only: bool
 ) -> FilterDelta:
-    """Merge two updates of an admission filter, keeping the newest counts and the later clock.
+    """Merge two updates of an admission filter, which counts how often new feature IDs have occurred.
 
-    If the configurations differ, `change` replaces `before`.
-
+    The newest counts and later clock are kept. If the configurations differ, `change` replaces `before`.
     counting_only: Whether to drop expired counts.
     """
     shape = (change.wide, change.total_lines)
@@ -190,7 +189,6 @@ def merged_filter(
 
 
 def _counting(change: FilterDelta) -> FilterDelta:
-    """Drop the expired counts from an admission filter's update."""
     periods = np.ascontiguousarray(change.cells[:, :_PERIOD_BYTES]).view("<i8")[:, 0]
     counting = (periods > 0) & (periods >= change.period - 1)
     if counting.all():

@@ -92,7 +92,7 @@ def little(array: npt.NDArray[Any], dtype: np.dtype[Any], what: str) -> npt.NDAr
 
 
 class Message:
-    """A verified message, whose head fields and arrays are read in order.
+    """A checksum-verified message of the shard data service. Its fields and arrays are read in order.
 
     Raises CorruptMessageError if the bytes are invalid or the message is of an unexpected kind.
     """
@@ -104,7 +104,9 @@ class Message:
         body_at = _padded(_PRELUDE.size + head_bytes)
         whole = body_at + body_bytes + _CHECKSUM.size
         if len(view) != whole:
-            raise CorruptMessageError(f"a message has {len(view)} bytes, but declares {whole}")
+            raise CorruptMessageError(
+                f"corrupt message: it has {len(view)} bytes, but declares {whole}"
+            )
         (said,) = _CHECKSUM.unpack_from(view, whole - _CHECKSUM.size)
         found = xxhash.xxh3_64_intdigest(view[: whole - _CHECKSUM.size])
         if found != said:
@@ -137,7 +139,9 @@ class Message:
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
-        """Yield a reader of the message's `length` header fields. On exit, check that all arrays were read."""
+        """Yield a reader of the `length` fields in the message head. On exit, check that all arrays were
+        read.
+        """
         name = self.kind.name.lower()
         try:
             yield Fields(name, self._head, "head", length)
@@ -166,7 +170,7 @@ def _prelude(view: memoryview) -> tuple[int, int, int]:
         raise CorruptMessageError(f"a message is truncated: it has only {len(view)} bytes")
     magic, version, kind, head_bytes, body_bytes = _PRELUDE.unpack_from(view)
     if magic != MAGIC:
-        raise CorruptMessageError(f"a message begins with {magic!r}, expected {MAGIC!r}")
+        raise CorruptMessageError(f"corrupt message: it begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
         raise CorruptMessageError(
             f"received a message of protocol version {version}, but this process uses version "

@@ -57,7 +57,7 @@ def chain_of(manifest: Manifest, shard: int) -> ShardChain:
 
 
 def cursor_of(manifest: Manifest | None, shard: int, shards: int) -> Cursor | None:
-    """Return a shard's cursor in a checkpoint, or None if there is none with `shards` shards."""
+    """Return a shard's model version in a checkpoint, or None unless the checkpoint has `shards` shards."""
     if manifest is None or len(manifest.shards) != shards:
         return None
     return chain_of(manifest, shard).cursor
@@ -72,9 +72,9 @@ def changed_in(
 ) -> dict[str, U64]:
     """Return the feature IDs whose rows may differ between two checkpoints of a shard, as uint64[n] by table.
 
-    restored: The shard at `earlier`.
-    present: Returns the shard at `later`. It is called only if the blocks in between were deleted, in which
-        case all IDs are returned. Raises StoreError.
+    restored: The shard at checkpoint `earlier`.
+    present: Returns the shard at checkpoint `later`. It is called only if the incremental updates in between
+        were deleted, in which case all IDs are returned. Raises StoreError.
     """
     number, shards = restored.spec.shard, len(earlier.shards)
     if shards == len(later.shards):

@@ -125,7 +125,7 @@ def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None
 
 
 def _parts(fids: U64, read: ReadRows) -> Iterator[tuple[str, I64, U8]]:
-    """Yield each name table with the indexes of the names that extend into it and the bytes stored there."""
+    """Yield each table of stored ID strings, the indexes of the strings that reach it, and their bytes."""
     places = np.arange(len(fids))
     for table in _WIDTHS:
         if not len(places):

@@ -100,7 +100,7 @@ class BaseWriter:
     def finish(self, header: Block) -> int:
         """Write the header and the footer, and return the file size in bytes.
 
-        Raises ShapeError if the header is not a base block for this file's shard and cursor.
+        Raises ShapeError if `header` is not that of a base snapshot with this file's shard and model version.
         """
         self._end_table()
         if (header.base, header.shard, header.cursor) != (
@@ -109,7 +109,8 @@ class BaseWriter:
             self._footer.cursor,
         ):
             raise ShapeError(
-                f"the header of shard {header.shard} at {header.cursor} belongs to another base snapshot"
+                f"cannot finish the file: the header (shard {header.shard}, {header.cursor}) "
+                "belongs to another base snapshot"
             )
         checksum = xxhash.xxh3_128()
         begin = self.written_bytes

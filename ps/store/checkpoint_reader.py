@@ -1,4 +1,4 @@
-"""Read a checkpoint's files by shard or by bucket range, without building tables in memory."""
+"""Read a checkpoint's files by shard or by range of ID hash buckets, without building tables in memory."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 
 class ChainReader:
-    """A reader of one shard's checkpoint files: a base snapshot followed by incremental blocks.
+    """A reader of one shard's checkpoint files: a base snapshot followed by incremental updates.
 
-    models: The expected model fingerprint of each generation. It is checked and updated as files are read.
+    models: The expected model fingerprint by leadership number, checked and extended as files are read.
     Raises CorruptFileError for a mismatched or out-of-order file, and the errors of BaseReader and
     read_block.
     """
@@ -41,11 +41,11 @@ class ChainReader:
             self._check_model(self.base.name, chain.base, self.base.model)
 
     def blocks(self) -> Iterator[Block]:
-        """Yield the shard's incremental blocks in order, reading and verifying each on demand."""
+        """Yield the shard's incremental updates in order, reading and verifying each on demand."""
         return (block for block, _ in self.sized_blocks())
 
     def sized_blocks(self) -> Iterator[tuple[Block, int]]:
-        """Yield the shard's incremental blocks with their file sizes in bytes."""
+        """Yield the shard's incremental updates, each with its file size in bytes."""
         cursor = self.chain.base
         for at in self.chain.blocks:
             block, size_bytes = read_block_sized(self._location, self.chain.shard, at)
@@ -70,7 +70,8 @@ class ChainReader:
         if known != model:
             raise CorruptFileError(
                 name,
-                f"belongs to model {model}, but generation {at.generation} belongs to model {known}",
+                f"belongs to model {model}, but other files of leader generation {at.generation} belong "
+                f"to model {known}",
             )
 
     def block_bytes(self) -> int:
@@ -92,7 +93,7 @@ class CheckpointReader:
     """A reader of one checkpoint's rows and dense variables across all shards.
 
     Expired rows that were not yet freed are included. Reads raise the errors of BaseReader and read_block,
-    and ShapeError if a table's shape changes within a chain.
+    and ShapeError if a table's shape differs between one shard's files.
     """
 
     def __init__(self, location: Location, manifest: Manifest) -> None:
@@ -106,7 +107,7 @@ class CheckpointReader:
         self._headers: dict[int, Block | None] = {}
 
     def shard_of(self, bucket: int) -> int:
-        """Return the shard that owns a bucket."""
+        """Return the shard that owns a hash bucket of feature IDs."""
         return next(i for i, (_, own) in enumerate(self.chains) if own.first <= bucket < own.end)
 
     def size_bytes(self) -> int:
@@ -126,7 +127,7 @@ class CheckpointReader:
     def rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None
     ) -> dict[str, TableDelta]:
-        """Return each table's rows in a bucket range, sorted by feature ID."""
+        """Return each table's rows whose feature IDs are in a range of hash buckets, sorted by ID."""
         wanted = BucketRange(first_bucket, end_bucket)
         parts: dict[str, list[TableDelta]] = {}
         for shard, (chain, own) in enumerate(self.chains):
@@ -148,13 +149,13 @@ class CheckpointReader:
 
 
 def bucket_windows(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:
-    """Split all buckets into ranges of about memory_bytes each, assuming size_bytes spread evenly."""
+    """Split the ID hash buckets into ranges that each hold about `memory_bytes` of the `size_bytes` total."""
     count = min(BUCKETS, max(1, -(-size_bytes // max(1, memory_bytes))))
     yield from bucket_ranges(count)
 
 
 def _own(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
-    """Copy the rows in a bucket range, so that they keep no larger buffer alive."""
+    """Copy the rows in a range of hash buckets, so that the larger source buffer can be freed."""
     inside = in_buckets(rows, first_bucket, end_bucket)
     return _copied(inside) if inside is rows else inside
 

@@ -68,7 +68,7 @@ def differences(
 
 
 def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
-    """Return the names in `reset`, plus the slot (TABLE.SLOT) of each feature among them."""
+    """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature named there."""
     slots = (one.rows for one in stored.features or () if one.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 

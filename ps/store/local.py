@@ -213,7 +213,6 @@ class LocalLocation(Location):
 
     @contextmanager
     def _translated_errors(self, name: str, what: str) -> Iterator[None]:
-        """Convert OSError to the corresponding store error."""
         try:
             yield
         except _CallersError as wrapped:
@@ -232,8 +231,6 @@ class _CallersError(Exception):
 
 
 class _Descriptor:
-    """A context manager for a file descriptor that is open for writing."""
-
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._written_bytes = self._sent_bytes = 0

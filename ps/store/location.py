@@ -147,12 +147,12 @@ def temporary_name(name: str) -> str:
 
 
 def forget(beside: str) -> None:
-    """Release a temporary name after its file was renamed, deleted or abandoned."""
+    """Release a name reserved by temporary_name(), once its file is renamed, deleted or abandoned."""
     _writing.discard(_own_part(beside))
 
 
 def is_left_behind(name: str) -> bool:
-    """Return whether a file is unfinished and is not being written by this process."""
+    """Return whether a file is an unfinished temporary file that this process is not writing."""
     return UNFINISHED in name and _own_part(name) not in _writing
 
 

@@ -22,14 +22,14 @@ def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
     if spec.is_state:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != np.uint64 or gradients.fids.ndim != 1:
-        raise ShapeError(f"table {spec.name!r}: fids must be uint64[n]")
+        raise ShapeError(f"table {spec.name!r}: feature IDs must be uint64[n]")
     if gradients.grads.shape != (n, spec.width) or gradients.grads.dtype != np.float32:
         raise ShapeError(
-            f"table {spec.name!r}: gradients for {n} fids must be float32[{n}, {spec.width}], not "
-            f"{gradients.grads.dtype}{list(gradients.grads.shape)}"
+            f"table {spec.name!r}: gradients for {n} feature IDs must be float32[{n}, {spec.width}], "
+            f"not {gradients.grads.dtype}{list(gradients.grads.shape)}"
         )
     if gradients.counts.shape != (n,) or gradients.counts.dtype != np.uint32:
-        raise ShapeError(f"table {spec.name!r}: counts must be uint32[{n}]")
+        raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
     projections = gradients.projections
     if projections is not None and (projections.shape != (n,) or projections.dtype != np.float32):
         raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
@@ -49,11 +49,11 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     fids, offsets, labels = as_fids(examples.fids), examples.offsets, examples.labels
     name = spec.name
     if offsets.shape != (labels.size + 1,) or offsets.dtype != np.int64:
-        raise ShapeError(f"table {name!r}: offsets of examples must be int64[labels + 1]")
+        raise ShapeError(f"table {name!r}: the offsets of n examples must be int64[n + 1]")
     if offsets[0] != 0 or offsets[-1] != fids.size or (np.diff(offsets) < 0).any():
         raise ShapeError(
-            f"table {name!r}: the offsets of examples must increase from 0 to the number of fids, "
-            f"{fids.size}"
+            f"table {name!r}: the offsets of examples must increase from 0 to the number of feature "
+            f"IDs, {fids.size}"
         )
     if labels.ndim != 1 or labels.dtype != np.float32:
         raise ShapeError(f"table {name!r}: labels must be float32[n]")
@@ -61,32 +61,33 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     if starts is None:
         if examples.fields and fids.size != labels.size * examples.fields:
             raise ShapeError(
-                f"table {name!r}: without field_offsets, each example needs one fid for each of its "
-                f"{examples.fields} fields"
+                f"table {name!r}: without field_offsets, each example needs one feature ID for each of "
+                f"its {examples.fields} fields"
             )
     elif starts.shape != (labels.size * examples.fields + 1,) or (
         starts[0] != 0 or starts[-1] != fids.size or (np.diff(starts) < 0).any()
     ):
         raise ShapeError(
-            f"table {name!r}: field_offsets must increase from 0 to the number of fids, {fids.size}"
+            f"table {name!r}: field_offsets must increase from 0 to the number of feature IDs, "
+            f"{fids.size}"
         )
     importance = examples.importance
     if importance is not None and (
         importance.shape != labels.shape or importance.dtype != np.float32
     ):
-        raise ShapeError(f"table {name!r}: importance must be float32[{labels.size}]")
+        raise ShapeError(f"table {name!r}: sample weights must be float32[{labels.size}]")
     logits = examples.logits
     if logits is not None and (logits.shape != labels.shape or logits.dtype != np.float32):
         raise ShapeError(f"table {name!r}: logits must be float32[{labels.size}]")
     if examples.slates is not None and examples.slates.shape != labels.shape:
-        raise ShapeError(f"table {name!r}: slates must be int64[{labels.size}]")
+        raise ShapeError(f"table {name!r}: slate IDs must be int64[{labels.size}]")
     if examples.vectors is not None:
         check_gradients(spec, examples.vectors)
     values = examples.values
     if values is not None and (values.shape != fids.shape or values.dtype != np.float32):
-        raise ShapeError(f"table {name!r}: values must be float32[{fids.size}]")
+        raise ShapeError(f"table {name!r}: ID multipliers (values) must be float32[{fids.size}]")
     if examples.inputs.shape[:1] != labels.shape or examples.inputs.dtype != np.float32:
-        raise ShapeError(f"table {name!r}: inputs must be float32[{labels.size}, k]")
+        raise ShapeError(f"table {name!r}: dense inputs must be float32[{labels.size}, k]")
 
 
 def check_rows(

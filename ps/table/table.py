@@ -42,10 +42,10 @@ _COUNTERS = {
 class Table:
     """An embedding table that maps each feature ID (fid) to its own row. Concurrent use needs a lock.
 
-    The table's clock is the latest event time pushed. A row that is unseen for its slot's TTL has expired (is
-    "overdue"), and is treated as missing even before its memory is freed.
+    The table's clock is the latest event time trained on. A row expires if its ID is not seen within its
+    feature's TTL, and is then treated as missing even before its memory is freed.
 
-    seed: Determines initial values and probabilistic admission. with_state: False omits optimizer state.
+    seed: Seeds the initial values and the random admission of new IDs. with_state: Keep optimizer state.
     """
 
     def __init__(self, spec: TableSpec, *, seed: int = 0, with_state: bool = True) -> None:
@@ -72,7 +72,7 @@ class Table:
     def pull(self, fids: U64) -> F32:
         """Return the weights of uint64[n] feature IDs as a new float32[n, width] array, without side effects.
 
-        An ID without a row gets its initial value, or zeros if its slot has an admission policy.
+        An ID without a row gets its initial value, or zeros if its feature limits which IDs get a row.
         """
         return self.pull_counted(fids)[0]
 
@@ -88,9 +88,9 @@ class Table:
         return out, int(missing)
 
     def check(self, gradients: RowGradients, *, now_s: int = 0) -> None:
-        """Raise ShapeError or TableFullError if a push could not be applied completely at now_s.
+        """Raise ShapeError or TableFullError if the gradients could not all be applied at event time now_s.
 
-        Near capacity, this assumes that every fid without a row would be admitted.
+        If the table is nearly full, the check assumes that every new feature ID would get a row.
         """
         check_gradients(self.spec, gradients)
         self.check_room(gradients.fids, now_s=now_s)
@@ -101,9 +101,7 @@ class Table:
         self.check_room(update.fids, now_s=now_s)
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
-        """Raise TableFullError if the feature IDs may not fit and eviction is off. Expired rows count as
-        free.
-        """
+        """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
         if self.spec.on_full == "error":
             excess_rows(self._rows, fids, max(now_s, self._rows.clock_s))
 
@@ -113,10 +111,11 @@ class Table:
         self.check_room(examples.fids, now_s=now_s)
 
     def push(self, gradients: RowGradients, *, now_s: int, salt: int = 0) -> tuple[int, int]:
-        """Apply one optimizer step per feature ID, creating admitted rows. Call check() first.
+        """Apply one optimizer step per feature ID, adding rows for new IDs that the admission policy accepts.
 
-        now_s: The event time in seconds. salt: Varies probabilistic admission between pushes.
-        Returns the number of rows created and the number of occurrences that were not admitted.
+        Call check() first. Returns the number of rows created and of ID occurrences that were not admitted.
+
+        now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """
         rows = self._rows
         fids = as_fids(gradients.fids)
@@ -195,7 +194,8 @@ class Table:
         """Train on examples one at a time, and return each prediction before its update, float32[n].
 
         Call check_examples() first. An example whose prediction is NaN is skipped.
-        variable: The result of DenseStore.lend(). beside: The Kalman filter's extra state.
+
+        variable: The dense weights to train, from DenseStore.lend(). beside: The Kalman optimizer's state.
         """
         now_s = self._advance(now_s)
         if self.spec.on_full == "error":
@@ -255,7 +255,7 @@ class Table:
         return self._rows.inspect(fid)
 
     def begin_seal(self) -> None:
-        """End the current sync epoch, and freeze the values of its changed rows. Raises SealInProgressError.
+        """Start a model update by freezing the rows changed since the last one. Raises SealInProgressError.
 
         This only scans a bitmap. gather() copies the rows while training continues, and finish_seal() returns
         them.
@@ -272,18 +272,21 @@ class Table:
         return self._sealing.pending_rows
 
     def finish_seal(self) -> TableDelta:
-        """Return the changes of the sync epoch that just ended, after gather() has returned True.
+        """Finish the model update and return its changed rows. Call this after gather() has returned True.
 
         Raises SealInProgressError if rows remain to be copied, or if begin_seal() was not called.
         """
         return self._sealing.finish()
 
     def prepare_seal(self) -> None:
-        """Preallocate the buffer for the next sync epoch's changes. Pushes may run concurrently."""
+        """Preallocate the buffer for the rows of the next model update. Training may run concurrently."""
         self._sealing.prepare()
 
     def seal(self) -> TableDelta:
-        """End the current sync epoch and return its changed rows. Raises SealInProgressError."""
+        """Return the rows changed since the last model update, and start tracking changes anew.
+
+        Raises SealInProgressError if begin_seal() has already started a model update.
+        """
         self.begin_seal()
         self.gather(self.pending_rows)
         return self.finish_seal()
@@ -307,9 +310,9 @@ class Table:
         bulk.check_change(self._rows, change)
 
     def load(self, change: TableDelta, *, fresh: bool = False) -> None:
-        """Apply a delta without marking its rows as changed, because readers already have them.
+        """Load rows without marking them as changed, so that the next model update does not resend them.
 
-        fresh: The caller guarantees that the fids are unique and new, which is faster.
+        fresh: The caller guarantees that the feature IDs are unique and new, which makes loading faster.
         Raises SealInProgressError or ShapeError before any change, and TableFullError before writing any row.
         """
         self._sealing.reject_while_sealing()
@@ -324,11 +327,11 @@ class Table:
         self._rows.commit_memory(rows)
 
     def mark_changed(self, fids: U64) -> None:
-        """Mark feature IDs as changed in the current sync epoch, or as removed if they have no row."""
+        """Include these feature IDs in the next model update: as changed, or as removed if they have no row."""
         bulk.mark_changed(self._rows, fids)
 
     def forget_changes(self) -> None:
-        """Begin a new sync epoch and forget which rows changed. Raises SealInProgressError."""
+        """Clear the record of which rows changed since the last model update. Raises SealInProgressError."""
         self._sealing.forget_changes()
 
     def counter(self) -> TableCounter:
@@ -352,7 +355,7 @@ class Table:
     def remove(self, fids: U64) -> int:
         """Free the rows of these feature IDs, expired or not, and return the number freed.
 
-        The removals are published with the current sync epoch, unless this is a replica's table.
+        The next model update includes the removals, unless this table belongs to a serving replica.
         """
         return self._rows.remove(fids)
 

@@ -35,10 +35,7 @@ _MISSING = np.uint64(MISSING_IDENTITY)
 
 
 class WireRequest(NamedTuple):
-    """A valid PredictRequest that the fast path has parsed into arrays.
-
-    event_ts_us: None if not given. order, shared, fids: The categorical features; see read_features().
-    """
+    """A valid PredictRequest parsed into arrays. read_features() describes `order`, `shared` and `fids`."""
 
     body: bytes
     size: int
@@ -60,8 +57,8 @@ class WireRequest(NamedTuple):
 class RequestFeatures(NamedTuple):
     """The features of a request's n candidates, with one feature ID per field.
 
-    order: The field numbers, with the `shared` context fields first. fids: uint64[shared + others * n].
-    numbers: float32[n, width], the dense inputs.
+    order: The field numbers. The first `shared` fields are context, common to all candidates.
+    fids: One uint64 ID per context field, then n per other field. numbers: Dense inputs, float32[n, width].
     """
 
     size: int

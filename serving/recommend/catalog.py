@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Items(NamedTuple):
-    """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused positions."""
+    """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused indexes."""
 
     fids: U64
     is_there: Bool
@@ -32,11 +32,11 @@ class Items(NamedTuple):
     attributes: Mapping[str, F64]
 
     def factors(self, places: I64) -> F32:
-        """Return the bias and embedding of the items at `places`, as float32[n, 1 + dim]."""
+        """Return the bias and embedding of the items at the indexes `places`, as float32[n, 1 + dim]."""
         return self.tiles[places // TILE, :, places % TILE]
 
     def best(self, user_vector: F32, k: int, allowed: Bool) -> I64:
-        """Return the positions of the exact top k allowed items, best first."""
+        """Return the catalog indexes of the exact top k allowed items, best first."""
         scores, places = np.full(k, -np.inf, np.float32), np.full(k, -1)
         sums = np.empty(TILE, np.float32)
         best_products(self.tiles.reshape(-1), user_vector, allowed, sums, scores, places)
@@ -44,7 +44,7 @@ class Items(NamedTuple):
         return places[places >= 0]
 
     def first(self, tiles: int) -> Items:
-        """Return a view of the first `tiles` * TILE item positions."""
+        """Return a view of the first `tiles` * TILE catalog entries."""
         own = slice(tiles * TILE)
         attributes = {name: values[own] for name, values in self.attributes.items()}
         return Items(self.fids[own], self.is_there[own], self.tiles[:tiles], attributes)
@@ -69,7 +69,7 @@ def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
 
 
 class ItemCatalog:
-    """The catalog of recommendable items. Items never change position, and any thread may read `items`."""
+    """The catalog of recommendable items. An item's index never changes, and any thread may read `items`."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
         self.items = self._room = _no_items(0, 1 + dim, attributes)
@@ -82,11 +82,11 @@ class ItemCatalog:
         return len(self._places)
 
     def places(self, fids: U64) -> I64:
-        """Return the positions of the given items, or -1 for unknown ones."""
+        """Return the catalog index of each given item, or -1 for an unknown item."""
         return self._places.read(fids)[0].reshape(-1).view(np.uint32).astype(np.int64) - 1
 
     def put(self, fids: U64, found: ItemFactors) -> I64:
-        """Insert or update distinct items, and return their positions."""
+        """Insert or update distinct items, and return their catalog indexes."""
         places = self.places(fids)
         new = places < 0
         if count := int(new.sum()):
@@ -114,7 +114,7 @@ class ItemCatalog:
         RowChanges(self._places, 0).since_last()
 
     def _take(self, count: int) -> I64:
-        """Allocate `count` positions, reusing freed ones first."""
+        """Allocate `count` catalog indexes, reusing freed ones first."""
         again = self._free[-count:]
         del self._free[-count:]
         begin, self._used = self._used, self._used + count - len(again)

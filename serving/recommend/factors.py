@@ -3,7 +3,7 @@
 The bias is the item's contribution to the logit for an unknown user. The item embedding is the sum of the
 embeddings of the item and its attributes. The user vector is the change that the context causes in the
 logit's gradient with respect to that embedding. The approximation is exact for logistic regression and FMs
-without context-item crosses or statistics, and is first-order for deep models.
+without context-item crosses or count features, and is first-order for deep models.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Factoriser:
         return np.asarray(rise / (2 * _STEP), np.float32)
 
     def _completed(self, fids: U64) -> Batch:
-        """Return examples that contain only an item, with its attributes and statistics filled in."""
+        """Return one example per item, without context but with the item's attributes and count features."""
         n = len(fids)
         columns = {
             field.name: FidColumn.empty(n)
@@ -165,5 +165,4 @@ class Factoriser:
         return replace(inputs, lookups=lookups, rows=rows)
 
     def _logits(self, inputs: Inputs) -> F32:
-        """Return the logits of the first label."""
         return self._model.forward(inputs).reshape(inputs.batch.size, -1)[:, 0]

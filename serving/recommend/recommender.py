@@ -227,7 +227,7 @@ def _keep(
     keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
 ) -> None:
     def repeat(step: Callable[[], bool], longest_s: float) -> bool:
-        """Repeat `step` for up to `longest_s`, and return whether work remains."""
+        """Call `step` until it returns False or `longest_s` passes. Return whether work remains."""
         until_s = clock.monotonic_s() + longest_s
         while not closed.is_set() and step():
             if clock.monotonic_s() > until_s:

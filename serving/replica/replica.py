@@ -141,8 +141,9 @@ class Replica:
                 callback(self._published.shards)
 
     def record_catch_up(self, *, is_current: bool) -> None:
-        """Record whether the replica has caught up with training, which makes it ready. A fully loaded
-        replica also becomes ready after a timeout, because old weights are better than none.
+        """Record whether the replica has caught up with training, which makes it ready.
+
+        A fully loaded replica also becomes ready after a timeout, because old weights are better than none.
         """
         with self._applying:
             if self._whole_s is None or not self._awaits_news:
@@ -156,7 +157,7 @@ class Replica:
 
     @property
     def stores(self) -> Mapping[str, StoreFactory]:
-        """The store factory of each table."""
+        """The factory that creates the row storage of each embedding table, by table name."""
         return self._published.shards.stores
 
     def readers(self, table: str) -> list[RowReader]:
@@ -165,7 +166,7 @@ class Replica:
         return [one for one in found if isinstance(one, RowReader)]
 
     def version(self) -> ModelVersion:
-        """Return the model version, which lists every shard that has been loaded."""
+        """Return the served model version, which consists of the version of each loaded shard."""
         return self._published.version
 
     def cursor(self, shard: int) -> ShardVersion | None:
@@ -196,11 +197,11 @@ class Replica:
         )
 
     def apply(self, block: Block) -> bool:
-        """Apply a block (an incremental update or a base snapshot). Return False if it was already applied.
+        """Apply an incremental update or a base snapshot. Return False if it was already applied.
 
-        Raises ForeignBlockError if the block is for another model, shard or generation, and BlockGapError if
-        earlier blocks are missing. After either error, load a new base snapshot. Raises ShapeError for
-        mismatched arrays. If a table fills up midway, the version does not advance, and the block can be
+        Raises ForeignBlockError if the update is from another model, shard or shard leader, and BlockGapError
+        if earlier updates are missing. After either error, load a new base snapshot. Raises ShapeError for
+        mismatched arrays. If a table fills up midway, the version does not advance, and the update can be
         applied again.
         """
         with self._applying:

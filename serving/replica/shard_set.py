@@ -90,13 +90,12 @@ class ShardSet:
             raise BlockGapError(block.shard, cursor.epoch + 1, block.follows.epoch + 1)
         # A restored shard may be older than the served one, so only its base snapshot is reliable.
         raise ForeignBlockError(
-            f"{where}: the block has generation {block.generation}, but the replica is at "
+            f"{where}: the update is from leader generation {block.generation}, but the replica follows "
             f"{cursor.generation}; reload from a base snapshot of the newest generation"
         )
 
     def apply(self, block: Block) -> ShardSet:
-        """Apply a block (a model update) to its shard, and return the new set. Raises like
-        ShardTables.apply().
+        """Apply a model update to its shard, and return the new ShardSet. Raises like ShardTables.apply().
 
         An incremental update changes the shard's tables in place, where readers see it at once. A base
         snapshot or a shard's first update goes into new tables.
@@ -157,14 +156,14 @@ def load_shards(
     """Load a complete set of shards from their base snapshots, given in shard order.
 
     Each snapshot is released before the next is read, since they can be large. Raises ShapeError, or
-    ForeignBlockError for a block that is not the expected snapshot.
+    ForeignBlockError if an item of `bases` is not the expected snapshot.
     """
     shards = []
     for number, base in enumerate(bases):
         if (base.model, base.shard, base.base) != (model, number, True):
             raise ForeignBlockError(
-                f"received shard {base.shard}, epoch {base.epoch} of model {base.model!r}, but expected "
-                f"the base snapshot of shard {number} of {model!r}"
+                f"received version {base.epoch} of shard {base.shard} of model {base.model!r}, but "
+                f"expected the base snapshot of shard {number} of {model!r}"
             )
         tables = ShardTables(stores)
         tables.apply(base)

@@ -52,7 +52,7 @@ class ModelSet:
     def __init__(
         self, own: Predictor, server: PredictServer, clock: Clock, on_change: Callable[[], None]
     ) -> None:
-        """Create the set. `on_change` is called whenever report() changes significantly."""
+        """Create the set of served models. `on_change` is called whenever report() changes significantly."""
         self._own = own
         self._server = server
         self._clock = clock

@@ -44,7 +44,7 @@ class PartRows(NamedTuple):
 
 
 class PartClient(ServiceClient):
-    """A client that reads the rows of one model part, with failover and hedging (see ServiceClient)."""
+    """A client that reads one partition of a model's embeddings, with failover and hedged requests."""
 
     def __init__(
         self,
@@ -58,9 +58,10 @@ class PartClient(ServiceClient):
         timeout_s: float = TIMEOUT_S,
         hedge_after_s: float = HEDGE_AFTER_S,
     ) -> None:
-        """Connect to the servers of a model partition, skipping those whose model version `rule` rejects.
+        """Connect to the servers that hold one partition of the embeddings. Raises ConfigError without
+        targets.
 
-        Raises ConfigError if there are no targets.
+        rule: Decides which model versions are acceptable. Servers with other versions are skipped.
         """
         self.part = part
         self._rule = rule

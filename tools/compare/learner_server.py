@@ -47,9 +47,9 @@ class LearnerServer:
             self._process.wait()
 
     def compile(self, plans: object) -> None:
-        """Compile the kernels that every forked process inherits.
+        """Compile the numba kernels in the fork server, so that every training process inherits them.
 
-        `plans` is a learner_messages.Compile. Raises RunError, or the error of a plan that cannot train.
+        plans: The job configurations (learner_messages.Compile). Raises RunError or a configuration's error.
         """
         try:
             parcel = Parcel(plans)

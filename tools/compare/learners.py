@@ -75,10 +75,10 @@ def learn_together(
     hashed: bool,
     on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
 ) -> dict[int, TrialOutcome]:
-    """Run the trials until their streams end or they are stopped, and return the results by number.
+    """Run the trials until their streams end or they are stopped, and return the results by trial number.
 
-    streams: By Trial.stream, each with one follower per trial.
-    stops, stop: Stop one trial (by number), or all of them.
+    streams: The shared batch streams, keyed by Trial.stream, each with one reader per trial.
+    stops: An event per trial number that stops that trial. stop: An event that stops all trials.
     on_progress: Receives the progress twice a second. Raises a run's startup errors.
     """
     followers = dict.fromkeys(streams, 0)

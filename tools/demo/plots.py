@@ -38,7 +38,7 @@ _THIN = 0.2
 
 
 def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
-    """Return the plots in display order. `run` is the same run in the generic report's form."""
+    """Return the demo's plots in display order. `run` holds the data for the standard report plots."""
     return (
         *freshness_plot(run),
         _auc_plot(seen),
@@ -185,7 +185,6 @@ def _by_second(
 
 
 def _full(seconds: Sequence[Second]) -> list[Second]:
-    """Drop the seconds with too few examples to measure."""
     most = max((second.examples for second in seconds), default=0)
     return [second for second in seconds if second.examples >= _THIN * most]
 
@@ -207,7 +206,7 @@ def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:
 def _by_whole_second(
     answers: Sequence[TimedResponse], of: Callable[[Sequence[TimedResponse]], float]
 ) -> tuple[list[float], list[float]]:
-    """Group responses by second, and return each second's end time and the result of `of` for its group."""
+    """Group responses by second, and return each second's end time and `of(responses)` for that second."""
     gathered: dict[int, list[TimedResponse]] = defaultdict(list)
     for response in answers:
         gathered[int(response.at_s)].append(response)

@@ -25,9 +25,9 @@ SPEED = 120.0
 
 @dataclass(frozen=True, slots=True)
 class DemoResult:
-    """The measurements of a demo run.
+    """The measurements of a demo run. `shown` and `clicks` are counted by the simulated site.
 
-    `metrics` is by event time and `comparison` by wall-clock second. The site counts `shown` and `clicks`.
+    `metrics` is grouped by event time, and `comparison` by wall-clock second.
     """
 
     metrics: ProgressiveMetrics

@@ -43,9 +43,9 @@ _PROGRESS_S = 0.25
 class Recording:
     """The outcomes of n requests, in schedule order. Arrays have shape [n], and times count from the start.
 
-    begun_s, ended_s: NaN until then. statuses: OK, UNSENT, a gRPC status name, or "" while pending.
-    had_caller: Whether a thread was free when the request was due.
-    newest_event_ts_us, sent_us: On the server's and the client's clock. epochs: Of the most lagging shard.
+    begun_s, ended_s: NaN until they happen. statuses: OK, UNSENT, a gRPC status name, or "" while pending.
+    had_caller: Whether a thread was free when the request was due. sent_us: The client's send time.
+    newest_event_ts_us: The server's newest event time. epochs: The most lagging shard's model version.
     models: Responses by model. unknown_ids: IDs without an embedding. faults: The first error per status.
     cpu_s: This process's CPU time. ended_at_s: When the last request completed.
     """

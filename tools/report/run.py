@@ -23,9 +23,9 @@ _MOST_LOOKS = 600
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A finished run, with samples of its progress and its job file without secrets.
+    """A finished training run, with samples of its progress and its job file without secrets.
 
-    If the stream has no event times, `record_us` is the event time that each record adds.
+    record_us: The simulated microseconds between records, if the stream has no event times.
     """
 
     name: str

@@ -121,7 +121,9 @@ class Loop(Client):
         until_s = clock.monotonic_s() + timeout_s
         while (progress := self.progress).examples < examples:
             if clock.monotonic_s() > until_s:
-                raise TimeoutError(f"timed out at {progress.examples:,} of {examples:,} examples")
+                raise TimeoutError(
+                    f"timed out after training on {progress.examples:,} of {examples:,} examples"
+                )
             self._stop.wait(_POLL_S)
         return progress
 

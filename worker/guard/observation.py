@@ -1,4 +1,4 @@
-"""Per-window counts and sums for the guard, which add up across batches and workers."""
+"""Counts and sums per time window for the anomaly guard. They can be added across batches and workers."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ MISSING = BUCKETS - 1
 
 @dataclass(frozen=True, slots=True)
 class ObservedColumns:
-    """The ID and numeric columns that the anomaly guard monitors. `of_numbers` marks numeric labels.
+    """The ID and numeric columns that the anomaly guard monitors. `of_numbers` is True for numeric labels.
 
-    `inputs` has each numeric column's first index among the dense inputs, or is None if there are no vectors.
+    inputs: Each numeric column's first index among the dense inputs, or None without vector features.
     """
 
     ids: tuple[str, ...]
@@ -33,7 +33,7 @@ class ObservedColumns:
 
     @classmethod
     def of(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
-        """Return the columns of a model's features. Only the model's first label is observed."""
+        """Return the columns to monitor for a model's features. Only the model's first label is monitored."""
         of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
         inputs = tuple(span.start for span in layout.spans.values()) if layout.vectors else None
         return cls(
@@ -46,11 +46,11 @@ class ObservedColumns:
 
 
 class Sums(NamedTuple):
-    """The scalar sums of a window.
+    """The totals of one time window. All fields except `examples` and `rejected` (invalid records) cover only a
+    sample.
 
-    examples, rejected: All trained examples and invalid records. The other fields cover a sample.
-    products: The sum of label × prediction. gradients, norms: The batch count, and the sum of log gradient
-        norms.
+    products: The sum of label × prediction.
+    gradients: The number of batches. norms: The sum of their log gradient norms.
     """
 
     examples: float = 0.0
@@ -70,11 +70,11 @@ class Sums(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The counts and sums of one window. The float64 arrays must not be modified once they are shared.
+    """The data statistics of one time window. The float64 arrays must not be modified once they are shared.
 
-    sums: Laid out as Sums. values: [columns, BUCKETS, 2], examples by bucket and label.
-    unseen: [ids, 2], IDs looked up and IDs not seen before.
-    moments: [numbers, 3], the count, and the sums of asinh(value) and of its square.
+    sums: The fields of Sums. values: [columns, BUCKETS, 2], example counts by value bucket and label.
+    unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
+    moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
     """
 
     sums: F64

@@ -43,15 +43,13 @@ class UsualRate(NamedTuple):
 
 
 class _Counted(NamedTuple):
-    """A window's example count, and the usual range at that time."""
-
     examples: float
     fewest: float
     most: float
 
 
 def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
-    """Return the usual rate at a time, given the example counts of good windows."""
+    """Return the usual examples per time window at `at_us`, based on past windows without anomalies."""
     usual = examples.usual(at_us)[:, 0]
     if np.isnan(usual).all():
         return UsualRate(0.0, np.nan, np.inf)
@@ -62,7 +60,7 @@ def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
 class RateGuard:
     """A detector of time windows with abnormally few or many examples. Windows must arrive in order.
 
-    `clump` is the examples per visitor, and `largest` the extreme log ratios of normal windows.
+    clump: Examples per visitor. largest: The largest deviations from the usual rate in normal windows.
     """
 
     def __init__(self) -> None:
@@ -88,7 +86,7 @@ class RateGuard:
         )
 
     def close(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
-        """Return whether a finished window's example rate is anomalous, and its log deviations from normal."""
+        """Return whether a finished window's example rate is anomalous, and its (low, high) log ratios."""
         self._silent(number + 1.0, examples)
         self._had, self._closed = 0.0, number + 1
         window = _Counted(examples, usual.fewest, usual.most)
@@ -113,7 +111,7 @@ class RateGuard:
         return bool(rarely > limits[0] or often > limits[1])
 
     def _often(self, window: _Counted) -> float:
-        """Return the log of how far the example rate exceeds its usual maximum, or 0 if not significantly."""
+        """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""
         examples = most = 0.0
         for one in (window, *reversed(self._windows)):
             examples, most = examples + one.examples, most + one.most
@@ -124,7 +122,7 @@ class RateGuard:
         return 0.0
 
     def _rarely(self, window: _Counted) -> float:
-        """Return the log of how far the example rate is below its usual minimum, or 0 if not significantly."""
+        """Return log(usual minimum / example rate), or 0 if the rate is not significantly too low."""
         examples = fewest = 0.0
         for one in (window, *reversed(self._windows)):
             examples, fewest = examples + one.examples, fewest + one.fewest

@@ -180,7 +180,7 @@ class ProgressiveMetrics:
         return total
 
     def ranking(self) -> RankingSummary | None:
-        """Return the ranking metrics within impressions, or None if they are not measured."""
+        """Return the metrics of how well the items of each slate are ranked, or None if not measured."""
         return None if self._ranking is None else self._ranking.total()
 
     def plain_order(self) -> PlainOrder | None:
@@ -242,7 +242,7 @@ class ProgressiveMetrics:
         return self._groups[column].summaries()
 
     def merge(self, other: ProgressiveMetrics) -> None:
-        """Add the counts of an object of the same spec. Raises MetricsError for another spec."""
+        """Add another ProgressiveMetrics to this one. Raises MetricsError if their settings differ."""
         if other.spec != self.spec:
             raise MetricsError(
                 "cannot merge metrics with different specs; use the same MetricsSpec"

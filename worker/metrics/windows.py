@@ -117,8 +117,8 @@ class EventTimeWindows:
     """Metrics per event-time window. Windows are `window_us` long and aligned to the Unix epoch.
 
     A window closes when the latest event time is `lateness_us` past its end. Later examples for that window
-    are only counted in `late`. The `keep` latest windows are kept. AUC is exact up to `exact_limit` examples
-    per window. Closed windows drop their histograms to keep the saved state small.
+    are only counted in `late`. Only the latest `keep` windows are retained. AUC is exact up to `exact_limit`
+    examples per window. Closed windows drop their histograms to keep the saved state small.
     """
 
     def __init__(
@@ -160,7 +160,7 @@ class EventTimeWindows:
         return self._advance(latest if self.event_ts_us is None else max(latest, self.event_ts_us))
 
     def numbers_of(self, event_ts_us: I64) -> tuple[I64, Bool]:
-        """Return the window numbers of the next examples, and a mask of those that are late."""
+        """Return each new example's time window number, and a mask of the examples that arrived late."""
         clock = np.maximum.accumulate(event_ts_us)
         if self.event_ts_us is not None:
             clock = np.maximum(clock, self.event_ts_us)
@@ -183,8 +183,7 @@ class EventTimeWindows:
         return [self._summary(number, closed) for number in sorted(closed)]
 
     def merge(self, other: EventTimeWindows) -> None:
-        """Merge in another object's windows. A window that is closed in either object is closed in the
-        result.
+        """Merge in another object's time windows. A window that is closed in either is closed in the result.
 
         If both have examples in such a window, its AUC is only approximated by a weighted mean.
         """

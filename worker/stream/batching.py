@@ -42,14 +42,14 @@ def batches(
     sizes: Sizes | None = None,
     at_once: int = 1,
 ) -> Iterator[MicroBatch]:
-    """Yield a stream's records from position `begin` to `stop` (exclusive) in batches, without gaps.
+    """Yield a stream's records from offset `begin` to `stop` (exclusive) in batches, without gaps.
 
     A batch holds as many whole records as fit into `batch_size` examples, but at least one. Batches do not
-    depend on the sizes of the pieces. A SourceError is raised after the batch of the records read before it.
+    depend on how the input is chunked. A SourceError is raised after the batch of the records read before it.
 
-    pieces: Consecutive pieces from `begin`. None means that the stream is idle, and flushes a partial batch.
+    pieces: Consecutive chunks of records. None means that the stream is idle, and flushes a partial batch.
     sizes: Returns each record's number of examples. If None, every record is one example.
-    at_once: Without `sizes`, up to this many batches from one piece come as one, for split_every().
+    at_once: If `sizes` is None, how many batches of a chunk may be yielded together for split_every().
     """
     if batch_size < 1 or begin < 0:
         raise ValueError(
@@ -145,7 +145,7 @@ def batches_of_slates(
 
 
 def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:
-    """Return the cumulative example counts, int64[n + 1]. A record without a row counts as one."""
+    """Return the cumulative example count at each record, int64[n + 1]. Unparsed records count as one."""
     if sizes is None:
         return np.arange(piece.end - piece.begin + 1)
     each = np.ones(piece.end - piece.begin, np.int64)

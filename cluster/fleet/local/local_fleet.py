@@ -1,4 +1,4 @@
-"""The single-process fleet: shard servers are called directly, and workers and replicas are threads."""
+"""Run a job in one process: shard servers are called directly, and workers and replicas are threads."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class LocalInstance:
 
 
 class LocalWorker:
-    """A worker in a thread of this process."""
+    """A training worker that runs in a thread of this process."""
 
     def __init__(self, loop: WorkerLoop) -> None:
         self.loop = loop
@@ -159,7 +159,7 @@ class LocalFleet:
             instance.port.close()
 
     def let_go(self) -> None:
-        """Do nothing, because nothing is restarted in one process."""
+        """Do nothing, because a single-process job never restarts its components."""
 
     def worker_process(self, worker: int) -> str | None:
         return self._workers[worker].process if worker < len(self._workers) else None
@@ -246,7 +246,7 @@ class LocalFleet:
         coordinator: Coordinator,
         hand_over: Callable[[Plan, ReplicaCoordination, Connect], list[ReplicaProcess]],
     ) -> None:
-        """Reuse the replicas that were already serving while this process waited for the store's lease."""
+        """Reuse the replicas that were serving while this process waited for the checkpoint store lock."""
         self._replicas = hand_over(coordinator.plan, _UntilClosed(coordinator), self.reach)
 
     def start_workers(self, coordinator: Coordinator, stop: threading.Event) -> None:
@@ -272,7 +272,7 @@ class LocalFleet:
             worker.start(stop, self._changed)
 
     def reach(self, leader: Leader, shards: int) -> LocalShard:
-        """Connect to a shard's leader. Raises ShardUnavailableError if it was retired."""
+        """Connect to a shard's leader. Raises ShardUnavailableError if that server has been shut down."""
         return self._reach(leader.address, leader.shard, shards, leader.generation)
 
     def stop_workers(self) -> bool:

@@ -51,12 +51,11 @@ _FLUSH_S = 200.0
 
 @dataclass(slots=True)
 class JobActorFactory:
-    """Provides the class and constructor arguments of each of a job's Ray actors.
+    """A factory that provides the class and constructor arguments of each of a job's Ray actors.
 
     access: The job's internal credentials. store: The store's URL. events: Where the events service runs.
     run: The run number, which distinguishes new replicas from those they replace.
-    learned: The coordinator's model, which fixes the feature slots. Set it before creating workers or
-        replicas.
+    learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
     """
 
     job: Shipped

@@ -82,8 +82,7 @@ class ClusterRun:
         *,
         hold: bool = False,
     ) -> JobPoll | None:
-        """Report progress until the stream ends (unless `hold`), `stop` is set, or another command stops the
-        job.
+        """Report progress until `stop` is set, the job is stopped or, unless `hold`, the stream ends.
 
         Returns the last status. Raises the job's startup error, ReplacedError if another command took the job
         over, or RunError if the coordinator is gone or, without `hold`, stays unresponsive.

@@ -21,7 +21,7 @@ class JobShardActor(ShardActor):
     """The Ray actor for a shard server. It starts without any weights."""
 
     def __init__(self, spec: ShardActorSpec, holds: ShardSpec) -> None:
-        """Compile the kernels for the shard configuration `holds`, then start the server."""
+        """Compile the numba kernels that the ShardSpec `holds` needs, then start the shard server."""
         set_up_process(self)
         warm_up(holds)
         super().__init__(spec)

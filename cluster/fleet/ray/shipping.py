@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Shipped(Protocol):
-    """A picklable job that resolves to the same plan on every machine."""
+    """A picklable job that resolves to the same configuration on every machine."""
 
     @property
     def name(self) -> str:
@@ -31,7 +31,7 @@ class Shipped(Protocol):
         ...
 
     def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
-        """Build the job's plan. The data source is opened only if `source` is True."""
+        """Build the resolved job configuration. The data source is opened only if `source` is True."""
         ...
 
     def difference(self, other: Shipped) -> str | None:

@@ -70,7 +70,7 @@ class TableSource:
         self._use(table, {})
 
     def partitions(self) -> Sequence[str]:
-        """List the table's files, after the replaced files that an earlier run left unfinished."""
+        """List the table's files, preceded by any replaced files that an earlier run did not finish reading."""
         return [*self._unfinished, *(self._names.get(name, name) for name in self._live)]
 
     def recognise(self, known: Collection[str]) -> list[str]:
@@ -161,9 +161,7 @@ class TableSource:
         )
 
     def _mask(self, partition: str, file: TableFile, removed_at: int | None) -> Mask:
-        """Return a mask of the rows to skip because they were already trained on or were deleted in a
-        rewrite.
-        """
+        """Return a mask of the rows to skip: those already trained on, or deleted by a file rewrite."""
         mask: Mask = False
         if (after := _AFTER.search(partition)) and self._event_time is not None:
             mask = self._rows.until(file, self._event_time, int(after[1]))
@@ -191,9 +189,7 @@ class TableSource:
         return sorted(found)
 
     def _check_untraceable(self, newest_us: int) -> None:
-        """Handle rewritten files whose source files are gone: skip trained rows by event time if possible, or
-        warn.
-        """
+        """Skip already-trained rows by event time, or warn, if a rewritten file's originals are deleted."""
         history = self._rewrites.history
         lost = {name for name in self._gone if not any(map(history.removal, _file_names(name)))}
         files, sources = [], set[str]()
