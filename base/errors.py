@@ -204,7 +204,7 @@ class IncompatibleModelError(StoreError):
 
 
 class SealInProgressError(PsError):
-    """The shard is still collecting the changes of a sync epoch. Call gather() until it finishes."""
+    """The shard is still copying the changes of its last model version. Call gather() until it finishes."""
 
 
 class JobBusyError(PsError):

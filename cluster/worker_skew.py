@@ -1,4 +1,4 @@
-"""Gradient delay and event-time spread, as status and reports show them."""
+"""Metrics of how far parallel workers are out of sync, for status output and reports."""
 
 from __future__ import annotations
 

@@ -184,7 +184,7 @@ class Document:
 
 
 class ErrorLocations:
-    """Converts errors raised while building a plan into errors located in the job file."""
+    """Converts errors raised while validating a job into errors that point to a line of the job file."""
 
     def __init__(self, document: Document) -> None:
         self._document = document

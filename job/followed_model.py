@@ -86,7 +86,7 @@ def followed_model(
 def _check_computed(job: LoadedJob) -> None:
     if job.settings.computed:
         raise SpecError(
-            f"{job.name} has computed columns, and code is not added to running servers; compute the "
+            f"{job.name} has computed columns, but running servers cannot load new code; compute the "
             "values in the client, and read them as plain columns"
         )
 
@@ -100,7 +100,7 @@ def _check_loads(job: LoadedJob, allowed: Collection[str]) -> None:
     for name in _loads(job):
         if name not in allowed:
             raise SpecError(
-                f"{job.name} runs {name}, and code is not added to running servers; name it in "
+                f"{job.name} runs {name}, but running servers cannot load new code; name it in "
                 "serve.modules of the serving job, and restart that job"
             )
 
@@ -116,11 +116,12 @@ def _base_of(job: LoadedJob) -> ModelSource | None:
             _check_computed(base)
             if names := _loads(base):
                 raise SpecError(
-                    f"the base of {job.name} runs {names[0]}, and code is not added to running servers; "
-                    f"serve {job.name} as a separate job"
+                    f"the base model of {job.name} runs {names[0]}, but running servers cannot load new "
+                    f"code; serve {job.name} as a separate job"
                 )
     except JobFileError:
         raise SpecError(
-            f"the base of {job.name} cannot be read: the servers' machines need its job file, without variables"
+            f"the base model of {job.name} cannot be read; put its job file on the servers' machines, "
+            "and use no environment variables in it"
         ) from None
     return source

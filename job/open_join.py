@@ -67,8 +67,7 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
 
 
 def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
-    """Return the columns that the joiner copies into count-only records, or None if it writes no such
-    records.
+    """Return the columns that the joiner copies into count-only records, or None if it writes none.
 
     Count-only records update count and history features before the labeled example is ready. They require
     serve.impressions, and cannot be used with statistics.mean.
@@ -110,11 +109,7 @@ def awaits_first_events(job: LoadedJob) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """The settings of one joiner among `parts` parallel joiners.
-
-    `partitions` counts the output partitions of all joiners. `saved` is this joiner's state from its last
-    run.
-    """
+    """The settings of one of `parts` parallel joiners, which write `partitions` partitions in total."""
 
     number: int
     parts: int
@@ -173,8 +168,8 @@ def open_join(
     others = [one.name for one in state.glob("*")]
     if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(
-            f"{state} was written with a different number of parts ({', '.join(sorted(others))}); keep "
-            "that number, or join into a new stream"
+            f"the joiner state in {state} was written with a different number of parts "
+            f"({', '.join(sorted(others))}); run the same number of joiners, or join into a new stream"
         )
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)

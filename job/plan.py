@@ -43,7 +43,7 @@ class TrainedModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:
-    """The part of a plan that depends on the stored model: feature order, slots and shards."""
+    """The job settings that depend on the stored model: feature order, slots and shards."""
 
     examples: ExampleSpec
     make_model: Callable[[], Model]
@@ -98,7 +98,7 @@ class Plan:
         return bool(self.cluster.replicas) and self.streams is not None
 
     def fitted(self, learned: TrainedModel) -> Plan:
-        """Return a copy of the plan that uses the feature order and slots of a stored model."""
+        """Return a copy of the job configuration that uses the feature order and slots of a stored model."""
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source
@@ -125,7 +125,7 @@ class Plan:
 
 
 def with_options(plan: Plan, *, max_examples: int | None, keep_going: bool) -> Plan:
-    """Return the plan with command-line overrides. `keep_going` lifts the limit on invalid records."""
+    """Apply command-line overrides to a job configuration. `keep_going` lifts the invalid-record limit."""
     train = plan.train
     if max_examples is not None:
         train = replace(train, max_examples=max_examples)

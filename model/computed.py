@@ -42,7 +42,7 @@ Kind = Literal["number", "text", "numbers", "texts"]
 class ComputedColumn:
     """A column computed by a user-defined function. It hides any input column with the same name.
 
-    of: The input columns in argument order, and the kind of each. function: Returns n values or n lists.
+    `of` maps the input columns, in argument order, to their types. `function` returns one result per row.
     """
 
     name: str

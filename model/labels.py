@@ -152,7 +152,6 @@ class LabelSpec:
 
 
 def _parsed(text: str) -> _Rule:
-    """Parse a positive_if rule. Raises FeatureError if it is malformed."""
     match = _RULE.fullmatch(text)
     if match is None:
         raise _not_a_rule(text)

@@ -32,10 +32,10 @@ State = Literal["waiting", "read", "idle"]
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """A worker's partitions and the job's alignment settings, sent with the worker's first report.
+    """A worker's partitions and the settings that keep workers close in event time, sent in its first report.
 
     partitions_in_job: The total over all workers. stage: Increases when the job moves on to other partitions.
-    drift_ticks: The minimum window length. None makes windows as short as statistics and histories need.
+    drift_ticks: The minimum time window, in 2 s units. If None, count and history features determine it.
     timeout_s: How long the other workers wait for an unresponsive worker.
     """
 
@@ -49,10 +49,10 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A worker's report of its progress in event time. Times are in ticks of two seconds.
+    """A worker's report of its progress in event time. Times are in units of two seconds.
 
-    reader: The worker's generation and first partition, which identify its assignment.
-    state: `waiting` for a window, has `read` its batch's statistics in the current window, or is `idle`.
+    reader: The worker's fencing token and first partition, which together identify its assignment.
+    state: "waiting" for a time window, "read" after fetching its batch's count features, or "idle".
     ticks: The event times of a waiting worker's 1st, 2nd, 4th, 8th, ... next example.
     fits_until: The latest event time up to which the worker's records fit into one batch.
     is_live: Whether the worker has ever caught up with a live stream, which limits how long it waits.
@@ -68,10 +68,10 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A worker's permission to train on records up to the event time `end`, in ticks of two seconds.
+    """A worker's permission to train on records up to the event time `end`, in units of two seconds.
 
     batch_size: The maximum number of examples per batch, or None for no limit.
-    has_barrier: Whether the worker must wait for all workers to read their statistics before it pushes.
+    has_barrier: Whether the worker may push only after all workers have read their count features.
     is_behind: Whether the shards may hold events that are later than the worker's records.
     """
 
@@ -110,10 +110,10 @@ class _Reader:
 
 @dataclass(slots=True)
 class Aligner:
-    """A scheduler that keeps workers aligned in event time. It has no clock or lock of its own.
+    """A scheduler that keeps workers close together in event time. It has no clock or lock of its own.
 
-    version: Increases whenever a blocked report may have become unblocked.
-    spread_s, batches_behind: See ps.status.ShardStatus.
+    `version` increases whenever a waiting worker may be able to proceed. ps.status.ShardStatus explains the
+    metrics `spread_s` and `batches_behind`.
     """
 
     version: int = 0
@@ -161,7 +161,7 @@ class Aligner:
         return window
 
     def _granted(self, window: Window, report: Report, records: int) -> Window:
-        """Update the alignment metrics for a granted window, and return the window with its batch size limit."""
+        """Update the worker skew metrics, and return the worker's time window with a batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         ticks = [one.tick for one in self._readers.values() if one.state != "idle"]
         slowest = min(tick for tick in ticks if tick is not None)

@@ -56,9 +56,9 @@ class Overwrite(MergeRule):
 
 
 class AttachToEmbedding(Overwrite):
-    """A merge rule for rows that exist only while their feature ID has an embedding.
+    """An update rule for auxiliary rows that are kept only while their feature ID has an embedding.
 
-    An existing row is rewritten only if its slot has a TTL, to renew that TTL.
+    An existing row is rewritten only if its feature has a TTL, to renew that TTL.
     """
 
     name = "attach to embedding"

@@ -1,4 +1,4 @@
-"""The routing table: which process leads each shard, and at which generation."""
+"""The routing table, which lists the leader process of each shard and that leader's fencing token."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class Leader:
 
 @dataclass(frozen=True, slots=True)
 class RoutingTable:
-    """The leader of each shard, or None while it is being replaced. Buckets are spread evenly.
+    """The leader process of each shard, or None for a shard whose leader is being replaced.
 
-    version: The coordinator's term and a counter. The table with the higher version wins.
+    version: The coordinator's fencing token and a counter. A table replaces any with a lower version.
     """
 
     version: tuple[int, int]

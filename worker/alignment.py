@@ -31,14 +31,14 @@ _REPORT_EVERY_S = 1.0
 
 
 class LeftBehindError(WorkerError):
-    """The worker lagged, so the statistics it read may include future events. It must reread the batch."""
+    """The worker lagged, so its count features may include future events. It must reread the batch."""
 
 
 class Alignment:
     """Keeps one worker in step with the other workers in event time, for as long as it owns its partitions.
 
     The reader thread calls window(), hand_over(), drain(), idle() and guarded(), and the training thread
-    calls the rest. `is_over` returns whether the worker is stopping, and records that it is idle.
+    calls the rest. The callback `is_over` returns whether the worker is stopping, and marks the worker idle.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Alignment:
         return granted
 
     def hand_over(self, records: int) -> None:
-        """Count records that go to the training thread."""
+        """Add to the number of records that the reader thread has passed to the training thread."""
         self._handed_over += records
 
     def drain(self, records: int | None = None) -> bool:
@@ -123,7 +123,7 @@ class Alignment:
             close_stream(batches)
 
     def acknowledge(self, records: int) -> None:
-        """Count records that all shards have applied."""
+        """Add to the number of records whose updates all shards have applied."""
         with self._trained:
             self._acknowledged += records
             self._trained.notify_all()

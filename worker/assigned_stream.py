@@ -1,12 +1,12 @@
-"""The partitions that a worker owns under one assignment, with their shard positions and metrics.
+"""The stream partitions that a worker currently owns, with each shard's offsets and the worker's metrics.
 
-Shards may be at different positions, and previous owners may still be pushing. These steps ensure that every
-shard applies every record exactly once:
+Shards may be at different stream offsets, and previous owners may still be pushing. These steps ensure that
+every shard applies every record exactly once:
 
-1. Fence the previous owners at every shard.
-2. Read each shard's positions.
-3. Read the stream from the oldest position, splitting batches at every shard's position.
-4. Push in order. A shard ignores the spans that it has already applied.
+1. Make every shard reject pushes from the previous owners (fencing).
+2. Read each shard's offsets.
+3. Read the stream from the lowest offset, splitting batches at every shard's offset.
+4. Push in order. A shard ignores the offset ranges that it has already applied.
 
 After any failure, the worker restarts at step 1. worker.batch_loop performs steps 3 and 4.
 """
@@ -63,10 +63,10 @@ class AssignedStream:
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
-        """Create the stream. Unconfirmed pushes of the previous stream `before` carry over for kept
-        partitions.
+        """Create the stream, taking over from `before` the unacknowledged pushes of partitions still owned.
 
-        on_batch, observer: A callback for every trained batch, and the anomaly guard's data collector.
+        on_batch: Called for every trained batch.
+        observer: Collects data for the anomaly guard.
         frozen: An older model to compare with.
         """
         known = assignment.state
@@ -110,7 +110,7 @@ class AssignedStream:
 
     @property
     def state(self) -> WorkerState:
-        """A copy of the positions and metrics accumulated under this assignment."""
+        """A copy of the stream offsets and metrics accumulated since the worker got these partitions."""
         return self.ledger.state()
 
     @property
@@ -131,7 +131,7 @@ class AssignedStream:
         return self._is_settled and not self.uneven
 
     def take_up(self, shards: Sequence[ShardHandle], suspects: list[int]) -> RoutingClient:
-        """Acquire ownership of the partitions at these shards, and read the shards' positions.
+        """Register this worker with the shards as the partitions' owner, and read their stream offsets.
 
         Appends the numbers of unresponsive shards to `suspects`. Shard errors propagate.
         """
@@ -183,7 +183,7 @@ class AssignedStream:
         return [name for one in self.assignment.partitions for name in self.names_of(one)]
 
     def _newest(self) -> Positions:
-        """Return the furthest position that any shard has reached in each owned partition."""
+        """Return the highest stream offset that any shard has reached in each owned partition."""
         own = set(self._names())
         return {
             name: max(each[name] for each in self.states)

@@ -226,7 +226,7 @@ def example_learner(
     stages: Stages,
     compensation: Compensation | None = None,
 ) -> ExampleLearner:
-    """Create a model's per-example learner. Raises WorkerError unless there is one table and local shard."""
+    """Create a per-example learner. Raises WorkerError unless the job has one table and one local shard."""
     kind = ExampleLearner
     if isinstance(model, LayeredModel):
         kind = LayeredLearner

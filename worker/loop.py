@@ -1,4 +1,4 @@
-"""The worker's main loop, which follows the coordinator's desired state and trains when allowed."""
+"""The worker's main loop, which trains, pauses or stops as the coordinator instructs."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ _LAST_REPORT_S = 10.0
 class WorkerLoop:
     """The main loop of one worker process. The training thread calls run().
 
-    The desired state determines the next action, in this order of precedence: stop, change the assignment,
-    pause, or train from the shards' current positions. An assignment is released even if its metrics could
-    not be reported in time.
+    The coordinator's instructions determine the next action, in this order of precedence: stop, change
+    partitions, pause, or train. The worker gives up partitions even if it could not report their metrics in
+    time.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class WorkerLoop:
         return None
 
     def _desired_state(self, stop: threading.Event) -> DesiredWorkerState | None:
-        """Return the latest desired state, if any, after handling a checkpoint's request to report and pause."""
+        """Return the coordinator's latest instructions, first reporting and pausing for any checkpoint."""
         while True:
             seen, now = self._heartbeats.received, self._heartbeats.desired
             if now is None:
@@ -193,7 +193,7 @@ class WorkerLoop:
         barrier: int | None = None,
         error: Exception | None = None,
     ) -> None:
-        """Report the phase, then wait briefly for a new desired state."""
+        """Report the worker's status, then wait briefly for new instructions from the coordinator."""
         self._keep_state()
         if barrier is not None and phase == "waiting":
             phase = "held"
@@ -206,9 +206,9 @@ class WorkerLoop:
             self._heartbeats.wait_for_desired_state(seen, timeout_s)
 
     def _change_to(self, assignment: Assignment | None) -> None:
-        """Release the current assignment and acquire another.
+        """Switch to another set of partitions, after reporting the final metrics of the current set.
 
-        The coordinator adds the old assignment's last report to its totals, so that report must be complete.
+        The coordinator adds that last report to the job's totals, so the report must be complete.
         """
         now_s = self._clock.monotonic_s()
         if self._stream is not None:
@@ -255,7 +255,7 @@ class WorkerLoop:
     def _learn(
         self, stream: AssignedStream, desired: DesiredWorkerState, seen: int, stop: threading.Event
     ) -> None:
-        """Acquire the partitions and train. If a pause is requested, only let lagging shards catch up."""
+        """Acquire the partitions and train. Before a pause, train only until lagging shards catch up."""
         leaders = [leader for leader in desired.routing_table.leaders if leader is not None]
         self._has_ended, self._leaders = False, ()
         suspects: list[int] = []
@@ -313,12 +313,12 @@ class WorkerLoop:
         self._standstill = ("failed", error)
 
     def nudge(self) -> None:
-        """Send a heartbeat now to fetch the new desired state. Thread-safe."""
+        """Send a heartbeat now to fetch the coordinator's latest instructions. Thread-safe."""
         self._heartbeats.nudge()
 
     @property
     def desired(self) -> DesiredWorkerState | None:
-        """The latest desired state. Thread-safe."""
+        """The coordinator's latest instructions for this worker. Thread-safe."""
         return self._heartbeats.desired
 
     def _interruption(

@@ -101,7 +101,7 @@ class PipelinedLearner:
         return bool(self._ahead)
 
     def offer(self, ready: Ready) -> None:
-        """Queue the next batch, and pull its rows as soon as the staleness bound allows."""
+        """Queue the next batch, and fetch its embeddings as soon as the staleness limit allows."""
         with self._changed:
             self._ahead.append(_Flight(self._offered, ready))
             self._offered += 1
@@ -133,7 +133,7 @@ class PipelinedLearner:
             self._raise_failure()
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Stop making calls, and return the uncollected outcomes and the outcomes of unacknowledged pushes."""
+        """Stop calling the shards. Return the uncollected batch results as (acknowledged, unacknowledged)."""
         with self._calling, self._changed:
             self._closed = True
             settled, self._settled = self._settled, []
@@ -193,7 +193,7 @@ class PipelinedLearner:
                 self._changed.notify_all()
 
     def _request_ahead(self) -> None:
-        """Start the pulls that the staleness bound now allows."""
+        """Start fetching the weights of queued batches, as far ahead as the staleness limit allows."""
         with self._calling:
             while (flight := self._due()) is not None:
                 batch, lookups = flight.ready.prepared.batch, flight.ready.lookups

@@ -38,7 +38,7 @@ class Stages:
         self._seconds[stage] += seconds
 
     def moved(self, at_s: float | None = None) -> None:
-        """Reset the stall timer to `at_s` (default: now), after training or finding no data."""
+        """Record that the worker was not stalled at `at_s` (default: now): it trained or had no data."""
         self._moved_s = max(self._moved_s, self.clock.monotonic_s() if at_s is None else at_s)
 
     @property

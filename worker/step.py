@@ -73,12 +73,10 @@ class BatchResult:
 
 @dataclass(frozen=True, slots=True)
 class TrainingStep:
-    """One batch's predictions and the updates to push for it.
+    """One batch's predictions and the updates to push to the shards. Most fields match ps.messages.Push.
 
-    probabilities: The predictions, float32[size].
-    dropped: Why the batch is not trained on. Only its position is pushed then.
-
-    For `spoilers`, see BatchResult. For the other fields, see ps.messages.Push.
+    dropped: Why the batch is not trained on, in which case only its stream offsets are pushed.
+    spoilers: The indices of the examples excluded because they made the gradients unusable.
     """
 
     spans: Spans
@@ -93,7 +91,7 @@ class TrainingStep:
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
 
     def without_gradients(self, reason: str) -> TrainingStep:
-        """Return a step that only advances the shards' positions past the batch."""
+        """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
         return replace(self, rows={}, dense={}, names={}, dropped=reason, spoilers=None)
 
     def push(self, generation: int, state: BatchState = NO_STATE) -> Push:
@@ -111,10 +109,7 @@ class TrainingStep:
             check_gradient(f"dense variable {name!r}", grad)
 
     def learned(self, *, applied: bool) -> BatchResult:
-        """Return the batch's result. `applied` is False if all shards had already applied the step.
-
-        A dropped batch that was already applied does not count as dropped.
-        """
+        """Return the batch's result. A duplicate push (`applied` is False) never counts as dropped."""
         if self.dropped is not None:
             return BatchResult(None, self.dropped if applied else None)
         # An empty batch has the same result either way.
@@ -250,14 +245,16 @@ def names_of(batch: Batch) -> dict[str, StateUpdate]:
 
 
 def not_finite(error: NonFiniteGradientError) -> str:
-    """Return the quarantine reason for a non-finite gradient."""
+    """Return the reason to report for records that are skipped because of a NaN or infinite gradient."""
     return f"gradient for {error.where} is not finite"
 
 
 def spans_of(batch: Batch) -> Spans:
     """Return the ranges of stream offsets that the batch covers. Raises WorkerError if it has none."""
     if not batch.spans:
-        raise WorkerError("a training batch needs spans; assemble the batch from a stream")
+        raise WorkerError(
+            "a training batch needs spans (ranges of stream offsets); assemble the batch from a stream"
+        )
     return batch.spans
 
 

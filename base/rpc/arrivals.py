@@ -150,7 +150,7 @@ class Arrivals:
                 self._rejected(method, grpc.StatusCode.CANCELLED)
 
     def admit(self, body: bytes | None, *, was_slow: bool = False) -> Arrived:
-        """Reserve memory for a request body. If `was_slow` is set, also reject it while the queue is long."""
+        """Reserve memory for a request body. A body that arrived slowly is rejected if the queue is long."""
         size = len(body or b"")
         if was_slow and self._threads.waiting > _MOST_WAITING:
             return Arrived(None, has_room=False)

@@ -76,11 +76,12 @@ class Intake(grpc.ServerInterceptor):
         rejected: Rejected | None = None,
         never_waits: Callable[[str], bool] = lambda _method: False,
     ) -> None:
-        """Apply tokens and limits to the calls of `service`. Health checks and reflection are exempt.
+        """Apply authentication and limits to the calls of `service`, except health checks and reflection.
 
-        max_streams: gRPC's per-connection limit. bounds_wait: Reject calls that would queue too long
-            (Backlog).
-        rejected: Called with the method and status of each rejected call. never_waits: See BriefCalls.
+        max_streams: The maximum number of concurrent calls per connection.
+        bounds_wait: Whether to reject calls that would wait too long in the queue.
+        rejected: Called with the method and status of each rejected call.
+        never_waits: Returns whether a method never blocks, so that its calls need no thread of their own.
         """
         self._prefix = f"/{service}/"
         self._tokens = tokens

@@ -30,7 +30,7 @@ class WaitReporter:
         """Report, on every poll, what the operation waits for and its progress. Raises OperationCancelledError."""
 
     def goes_on(self) -> None:
-        """Report that the wait is over. Raises OperationCancelledError."""
+        """Report that the admin operation has stopped waiting. Raises OperationCancelledError if canceled."""
 
     def changes(self) -> None:
         """Report that the operation now changes the job and cannot be canceled. Raises OperationCancelledError."""
@@ -97,10 +97,7 @@ class RunningOperation(WaitReporter):
 
 
 class Operations:
-    """The operations in flight in a job. Thread-safe.
-
-    An operator command or an automatic operation must hold the lock `turn` to change the job.
-    """
+    """A thread-safe registry of a job's running operations. Changing the job requires the lock `turn`."""
 
     def __init__(self, clock: Clock, notify: Callable[[str], None]) -> None:
         self.turn = threading.Lock()

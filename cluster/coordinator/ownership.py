@@ -1,4 +1,4 @@
-"""Assign the stream's partitions to workers. Each assignment carries a fencing token, its generation."""
+"""Assign the stream's partitions to workers, with fencing tokens that lock out previous owners."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ class _Owner:
 class Partitions:
     """The partitions of a job's data source. `notify` receives messages about the source's files.
 
-    staged, stage: The source and its current stage (history or live), if it has stages.
+    stage: "history" or "live" if the source has these two stages, else None.
     is_live: Whether new partitions may appear.
-    uneven: Partitions in which the shards are at different offsets. These are assigned even after deletion,
-        so that a worker counts the lost records.
+    uneven: Partitions that the shards have applied up to different offsets. A worker is assigned these even
+        if they were deleted from the source, so that it counts the lost records.
     """
 
     def __init__(self, source: Source, notify: Callable[[str], None]) -> None:
@@ -67,12 +67,12 @@ class Partitions:
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
-        """Return the partition names of the current stage. `known` lists the names already in use."""
+        """Return the names of the partitions to train on now. `known` lists the names already in use."""
         found = self.names_in(self.stage, known)
         return [*found, *sorted(self.uneven.difference(found))]
 
     def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
-        """Return the partitions of a stage, or of the whole source if None. Raises SourceError."""
+        """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
         for note in recognise(self._source, known):
             self._notify(note)
         if self.staged is not None and stage is not None:
@@ -91,11 +91,9 @@ class Partitions:
             )
 
     def take_up(self, positions: Positions, event_ts_us: int, passes: int) -> None:
-        """Resume reading from a checkpoint's stream offsets, in the stage (history or live) that they belong
-        to.
+        """Resume reading at a checkpoint's stream offsets. `event_ts_us` is the last event time trained on.
 
-        `event_ts_us` is the latest event time trained on. Raises SpecError if the checkpoint was trained with
-        stages and the job has none, or the reverse.
+        Raises SpecError if only one of the checkpoint and the job uses separate history and live stages.
         """
         resume(self._source, positions_in_all_passes(positions, passes), event_ts_us)
         stages = {None if found is None else found[0] for found in map(stage_of, positions)}
@@ -128,7 +126,7 @@ class Partitions:
 class Ownership:
     """The assignment of stream partitions to live workers. Any thread may read it.
 
-    `store` issues the fencing tokens (generations), and `is_fit` returns whether a worker may get partitions.
+    `store` issues the fencing tokens, and `is_fit` returns whether a worker may get partitions.
     """
 
     def __init__(
@@ -203,11 +201,10 @@ class Ownership:
     def revoke(
         self, skips: Skips, state: WorkerState | None, *, stage: Stage | None = None
     ) -> None:
-        """Revoke all partition assignments. The next review() assigns every partition again, at a new
-        generation.
+        """Take all partitions from the workers. The next review() reassigns them with a new fencing token.
 
         skips: The offset ranges to skip from now on. state: Replaces the workers' accumulated metrics.
-        stage: The stage to continue with, or None to keep the current stage.
+        stage: The stage (history or live) to continue with, or None to keep the current stage.
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
         is_other = stage is not None and self._partitions.stage not in (None, stage)

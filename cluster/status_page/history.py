@@ -69,7 +69,7 @@ class StatusHistory:
 
     @property
     def lately(self) -> RequestCounts:
-        """The Predict requests of the last half minute."""
+        """The counts of the Predict requests received in the last 30 seconds."""
         with self._changing:
             return sum_counts(requests for _, requests in self._lately)
 

@@ -38,7 +38,7 @@ _BLOCK_BYTES, _SMALL_BYTES = 1 << 20, 64 << 10
 
 
 class FrameKind(IntEnum):
-    """The type of a frame. The numbers are part of the file format."""
+    """The type of an entry in an event log segment. The numbers are part of the file format."""
 
     START = 1
     SCHEMA = 2
@@ -47,11 +47,11 @@ class FrameKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One frame of a segment, with a verified checksum.
+    """One checksummed entry in a segment file of an event log. `note` is its msgpack metadata.
 
-    position, size, schema_at: The frame's byte range in the segment, and the position of its schema frame.
-    offset: The offset of its first record, or of the next record if it has none.
-    durable: How many bytes of the segment were durable when the frame was written. `note` is msgpack.
+    position, size: The entry's byte range in the file. schema_at: The byte position of its schema.
+    offset: The log offset of its first record, or of the next record if it has none.
+    durable: How many bytes of the file were synced to disk when the entry was written.
     """
 
     kind: int
@@ -81,7 +81,7 @@ def encode_frame(
     schema_at: int = 0,
     body: bytes | memoryview = b"",
 ) -> bytes:
-    """Serialize a frame. See Frame for the arguments."""
+    """Serialize one entry of an event log segment. See Frame for the arguments."""
     note_bytes = note + bytes(-len(note) % ALIGNMENT)
     content = b"".join([note_bytes, body, bytes(-len(body) % ALIGNMENT)])
     header = _HEADER.pack(
@@ -145,7 +145,9 @@ def _size(block: memoryview, at: int, file: str, position: int) -> int:
             file, position, f"format {version} is newer than format {VERSION}; upgrade Trilith"
         )
     if not HEADER_BYTES + note_bytes <= size <= MOST_FRAME_BYTES or size % ALIGNMENT:
-        raise CorruptSegmentError(file, position, f"a frame of {size} bytes is impossible")
+        raise CorruptSegmentError(
+            file, position, f"a log entry declares the impossible size of {size} bytes"
+        )
     return int(size)
 
 

@@ -22,10 +22,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Tail:
-    """The end of a segment's valid frames, and the state recovered from them.
+    """The end of the valid data in a log segment file, and the writer state recovered from that data.
 
-    position, end, index: The byte position, the offset after the last record, and the rebuilt sparse index.
-    is_damaged: Some durable records are corrupt, so the segment must not be appended to.
+    `position` is that end in bytes, and `end` is the log offset after the last record.
+    is_damaged: Whether some synced records are corrupt, so that the segment must not be appended to.
     """
 
     end: int

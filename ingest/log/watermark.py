@@ -27,10 +27,10 @@ _ATTEMPTS = 100
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """The durable end of a log.
+    """The point up to which an event log has been synced to disk.
 
-    segment, position: The first offset of the newest segment, and how many of its bytes are durable.
-    end: The offset after the last durable record.
+    `segment` is the first offset of the newest segment file, and `position` is the number of its synced
+    bytes. `end` is the offset after the last synced record.
     """
 
     segment: int

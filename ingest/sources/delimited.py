@@ -49,10 +49,10 @@ class DelimitedReader:
         numbers: NumberNormalizer | None = None,
         last_lines: LastLines | None = None,
     ) -> None:
-        """Create the reader.
+        """Create the reader. `known` lists column names, besides `select`, that help to find the header.
 
-        known: Column names, besides `select`, that help to find the header.
-        numbers, last_lines: The handlers for localized number formats and for a last line without a newline.
+        numbers: Converts localized number formats.
+        last_lines: Decides how to handle a last line without a newline.
         """
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")

@@ -37,10 +37,11 @@ _FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
 
 @dataclass(frozen=True, slots=True)
 class LogView:
-    """The settings for reading a log. For `columns`, see ingest.sources.columnar.
+    """The settings for reading an event log. For `columns`, see ingest.sources.columnar.
 
     skip_lost: Skip deleted or corrupt records instead of raising an error.
-    chunk_rows, is_timed: The size up to which appends are merged, and whether to report append times.
+    chunk_rows: The number of records up to which consecutive appends are merged into one chunk.
+    is_timed: Whether to report when the records were appended.
     """
 
     columns: tuple[str, ...] | None

@@ -40,7 +40,7 @@ def name_in_source(name: str) -> str:
 
 
 def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[str, int]:
-    """Return, for each partition of the source, the position that every pass has reached."""
+    """Return, for each partition of the source, the offset that every pass over the data has reached."""
     return {
         name: min(positions.get(name_in_pass(name, number), 0) for number in range(passes))
         for name in positions
@@ -49,9 +49,9 @@ def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[s
 
 
 def skips_in_pass(skips: Skips, number: int) -> Skips:
-    """Return the ranges to skip in pass `number`.
+    """Return the offset ranges to skip in pass `number` over the data.
 
-    The ranges of a partition p apply in every pass. Those of a name such as "p#2" apply in that pass only.
+    Ranges listed for a partition "p" apply in every pass. Ranges listed for "p#2" apply only in pass 2.
     """
     if number == 0:
         return skips

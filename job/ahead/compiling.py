@@ -17,7 +17,7 @@ _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 
 
 def compile_ahead(plan: Plan | None, on_step: Callable[[str], None]) -> None:
-    """Compile the kernels for a plan, or for any plan if None. `on_step` receives progress messages."""
+    """Compile the numba kernels for one job, or for any job if None. `on_step` gets progress messages."""
     names = list(kernels := all_kernels())
     if plan is not None:
         warm_up(plan, on_step)

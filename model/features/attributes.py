@@ -172,7 +172,7 @@ class Attributes(Enricher):
 
 
 def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:
-    """Return the keys of the rows that store a number's model input and both parts of its exact value."""
+    """Return the three storage keys of a numeric attribute: its model input, and its exact value in two."""
     owner, salt = attribute_key_of(feature)
     return [(owner, salt ^ np.uint64(part)) for part in (0, *_PARTS)]
 

@@ -134,22 +134,22 @@ class FeatureSpec:
 
     @cached_property
     def enrichment(self) -> Enrichment:
-        """The pipeline that fills in stateful features, such as histories and statistics."""
+        """The pipeline that fills in stateful features, such as user histories and real-time counts."""
         return Enrichment(self.enrichers)
 
     @cached_property
     def statistics(self) -> Statistics | None:
-        """The enricher that computes the statistics features, or None if the job has none."""
+        """The component that computes real-time count and average features, or None if the job has none."""
         return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
 
     @property
     def is_live(self) -> bool:
-        """Whether the job has stateful features, such as histories or statistics."""
+        """Whether the job has stateful features, such as user histories or real-time counts."""
         return bool(self.enrichers)
 
     @property
     def counts_actions(self) -> bool:
-        """Whether views and actions update state on arrival, without waiting for labeled examples."""
+        """Whether views and actions update count and history features at once, before labels are joined."""
         return not self.counted_numbers and (self.is_tallied or not self.served_columns)
 
     @property
@@ -182,12 +182,12 @@ class FeatureSpec:
 
     @property
     def counted_numbers(self) -> tuple[str, ...]:
-        """The numeric columns that are read only in training, to compute mean statistics."""
+        """The numeric columns that are read only in training, to compute per-ID average features."""
         return () if self.statistics is None else self.statistics.numbers
 
     @cached_property
     def layout(self) -> FeatureLayout:
-        """The feature layout that models are built for."""
+        """The layout of the model's inputs: its ID features, their tables, and its numeric inputs."""
         several = {f.name for f in self.with_fids if f.has_many}
         fields = tuple(
             FidField(
@@ -256,8 +256,8 @@ class FeatureSpec:
         """Extract the feature IDs and dense inputs of n rows. Rows with invalid values are rejected.
 
         shared: One row that applies to all n, such as a request's user. Its features are extracted only once.
-        requested: True for inference, which uses the `held` values. max_ids: A limit on the total number of IDs.
-        Raises FeatureError if a column is missing, or before the number of IDs would exceed max_ids.
+        requested: True for inference, in which features with `in_requests` take that fixed value.
+        Raises FeatureError if a column is missing, or if the total number of IDs would exceed `max_ids`.
         """
         size = columns.num_rows
         budget = _IdBudget(max_ids, size)
@@ -309,7 +309,7 @@ class FeatureSpec:
 
     @property
     def given(self) -> tuple[Feature, ...]:
-        """The features that come from records and requests: all except statistics."""
+        """The features that come from records and requests, as opposed to the real-time count features."""
         counted = 0 if self.statistics is None else len(self.statistics.inputs)
         return self.features[: len(self.features) - counted]
 

@@ -1,4 +1,4 @@
-"""Serialize blocks as a msgpack header, raw little-endian arrays and a checksum.
+"""Serialize model updates (blocks) as a msgpack header, raw little-endian arrays and a checksum.
 
     magic 4 | version u16 | 0 u16 | header bytes u32 | body bytes u64 | header | body | xxh3-128
 
@@ -43,7 +43,7 @@ _FILTER_LINE_BYTES = 64
 
 
 def encode_block(block: Block) -> bytes:
-    """Serialize a block deterministically. Raises ShapeError if its arrays are inconsistent."""
+    """Serialize a model update deterministically. Raises ShapeError if its arrays are inconsistent."""
     return b"".join(encoded_parts(block))
 
 

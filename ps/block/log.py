@@ -1,7 +1,7 @@
-"""An in-memory log of a shard's latest blocks, which readers follow with cursors.
+"""An in-memory log of a shard's latest model updates, which each reader follows at its own pace.
 
-The writer never waits for readers, and old blocks are dropped by size alone. A reader that falls too far
-behind gets an error and must reload a base snapshot.
+The writer never waits for readers, and old updates are dropped by size alone. A reader that falls too far
+behind gets an error and must reload a full snapshot.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BLOCK_OVERHEAD_BYTES = 4096
 
 
 def block_bytes(block: Block) -> int:
-    """Estimate a block's memory use in bytes."""
+    """Estimate a model update's memory use in bytes."""
     total = _BLOCK_OVERHEAD_BYTES
     for table in block.tables.values():
         for array in (table.fids, table.last_seen_s, table.weights, table.state, table.removed):
@@ -36,10 +36,10 @@ def block_bytes(block: Block) -> int:
 
 
 class BlockLog:
-    """A thread-safe log of one shard's latest blocks, in epoch order.
+    """A thread-safe log of one shard's latest model updates, in version order.
 
-    The oldest blocks are dropped beyond max_bytes or max_blocks. The newest block is always kept, so that a
-    reader that keeps up always finds its next block.
+    The oldest updates are dropped beyond max_bytes or max_blocks. The newest update is always kept, so that a
+    reader that keeps up always finds its next update.
     """
 
     def __init__(self, max_bytes: int = 256 << 20, max_blocks: int = 600) -> None:
@@ -57,28 +57,29 @@ class BlockLog:
 
     @property
     def size_bytes(self) -> int:
-        """The approximate memory use of the blocks in the log."""
+        """The approximate memory use of the model updates in the log, in bytes."""
         return self._bytes
 
     def append(self, block: Block) -> None:
-        """Append a finished block of changes, and wake the waiting readers.
+        """Append an incremental model update, and wake the waiting readers.
 
-        A block of a later generation that does not follow the newest block clears the log. Raises
-        BlockGapError for a gap within a generation, ForeignBlockError for an older generation, and BlockError
-        for a full snapshot.
+        An out-of-sequence update clears the log if it comes from a newer shard leader, and raises
+        BlockGapError if from the same leader. An update from an older leader raises ForeignBlockError, and a
+        full snapshot raises BlockError.
         """
         if block.base:
             raise BlockError(
-                f"shard {block.shard}: the block of epoch {block.epoch} is a base block; the log "
-                "accepts only incremental blocks"
+                f"shard {block.shard}: model version {block.epoch} is a full snapshot (a base block), "
+                "but the update log accepts only incremental blocks"
             )
         with self._changed:
             if self._blocks:
                 newest = self._blocks[-1][0]
                 if block.generation < newest.generation:
                     raise ForeignBlockError(
-                        f"shard {block.shard}: a block of generation {block.generation} arrived after "
-                        f"generation {newest.generation}; its writer has been replaced"
+                        f"shard {block.shard}: rejected an update from leader generation "
+                        f"{block.generation}, because that leader has been replaced by generation "
+                        f"{newest.generation}"
                     )
                 if block.follows != newest.cursor:
                     if block.generation == newest.generation:
@@ -95,10 +96,10 @@ class BlockLog:
             self._changed.notify_all()
 
     def read(self, after: Cursor, limit: int = 64) -> list[Block]:
-        """Return up to `limit` blocks of changes after a cursor, in order. The list may be empty.
+        """Return up to `limit` model updates that follow the version `after`, in order. There may be none.
 
-        Raises BlockGapError if the next block was dropped, or ForeignBlockError if a new leader continued
-        from another cursor. In both cases, the reader must reload a base snapshot.
+        Raises BlockGapError if the next update was dropped, or ForeignBlockError if a new leader continued
+        from another version. In both cases, the reader must reload a full snapshot.
         """
         with self._changed:
             if not self._has_news(after):
@@ -110,8 +111,9 @@ class BlockLog:
             oldest, newest = self._blocks[0][0], self._blocks[-1][0]
             if after.generation != newest.generation:
                 raise ForeignBlockError(
-                    f"shard {newest.shard} is at generation {newest.generation}, but the reader is at "
-                    f"generation {after.generation}; reload from a base snapshot"
+                    f"shard {newest.shard} has changed leader (now generation {newest.generation}) and "
+                    f"has no updates for a reader at generation {after.generation}; reload from a base "
+                    "snapshot"
                 )
             raise BlockGapError(newest.shard, after.epoch + 1, oldest.epoch)
 
@@ -142,7 +144,6 @@ class BlockLog:
             self._changed.notify_all()
 
     def _has_news(self, after: Cursor) -> bool:
-        """Return whether the log has blocks that a reader at this cursor has not seen."""
         if not self._blocks:
             return False
         newest = self._blocks[-1][0]

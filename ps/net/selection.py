@@ -23,7 +23,7 @@ _CACHED_BLOCKS = 2
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The tables and hash buckets of a shard's updates that a replica needs, plus the dense weights.
+    """The subset of a shard's updates that a replica needs: some tables and hash buckets, and dense weights.
 
     tables: Pairs of a table name and the optimizer state columns to keep, sorted by name.
     """
@@ -32,7 +32,7 @@ class Selection:
     buckets: BucketRange = ALL_BUCKETS
 
     def of(self, block: Block) -> Block:
-        """Return the selected part of a block, possibly as views. Raises ShapeError for a missing column."""
+        """Return the selected tables and rows of a model update. Raises ShapeError for a missing column."""
         return replace(
             block,
             tables={
@@ -47,20 +47,21 @@ class Selection:
     def _rows(self, table: str, rows: TableDelta, columns: tuple[int, ...]) -> TableDelta:
         if columns and max(columns) >= rows.state.shape[1]:
             raise ShapeError(
-                f"column {max(columns)} of the optimizer state of table {table!r} was requested, but there "
-                f"are {rows.state.shape[1]}; serve the job that the shards train"
+                f"a replica requested column {max(columns)} of the optimizer state of table {table!r}, "
+                f"which has only {rows.state.shape[1]}; serve with the same job file that the shards "
+                "train with"
             )
         return in_buckets(replace(rows, state=rows.state[:, list(columns)]), *self.buckets)
 
 
 def selected(block: Block, selection: Selection | None) -> Block:
-    """Return the selected part of a block, or the whole block if there is no selection."""
+    """Return the selected part of a model update, or the whole update if `selection` is None."""
     return block if selection is None else selection.of(block)
 
 
 @dataclass(slots=True)
 class _Encodings:
-    """The encoded selections of one block. `lock` is held while one is computed."""
+    """The serialized forms of one model update, by requested subset. `lock` is held while serializing."""
 
     block: Block
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -68,7 +69,7 @@ class _Encodings:
 
 
 class SelectionCache:
-    """A thread-safe cache of a shard's newest serialized updates, shared by replicas with equal selections."""
+    """A thread-safe cache of a shard's latest serialized updates, for replicas that need the same rows."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -88,7 +89,7 @@ class SelectionCache:
             return found.parts[selection]
 
     def _encodings(self, block: Block) -> _Encodings:
-        """Return a block's cache entry, creating it if needed. Only the newest blocks stay cached."""
+        """Return a model update's cache entry, creating it if needed. Only the newest ones stay cached."""
         with self._lock:
             found = next((one for one in self._newest if one.block is block), None)
             if found is None:

@@ -44,7 +44,7 @@ _ROLLBACK = "@rollback"
 
 @dataclass(frozen=True, slots=True)
 class RecentShardStatus:
-    """A recent snapshot of a shard's cursor, positions and status."""
+    """A recent copy of a shard's model version, stream offsets and status."""
 
     cursor: Cursor
     positions: Positions
@@ -68,7 +68,7 @@ class ShardServerLimits:
 
 
 class ConcurrentShard:
-    """A thread-safe shard, together with its block log and its unsaved blocks.
+    """A thread-safe shard that also buffers its recent updates for replicas and for the next checkpoint.
 
     It takes ownership of `shard`. `where` names the process in error messages.
     """
@@ -102,12 +102,12 @@ class ConcurrentShard:
 
     @property
     def generation(self) -> int:
-        """The shard's leader generation: its own if it leads, or else that of the last update it replicated."""
+        """The fencing token of the shard's leader. On a follower, it comes from the last update applied."""
         return self._shard.cursor.generation
 
     @property
     def is_leading(self) -> bool:
-        """Whether this copy is the shard's leader."""
+        """Whether this process is the shard's leader, which serves pulls and pushes."""
         return self._is_leading
 
     @property
@@ -129,37 +129,37 @@ class ConcurrentShard:
         return self._poll
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
-        """Call Shard.pull under the lock. Raises NotLeadingError unless this copy leads."""
+        """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock:
             self._must_lead("a pull")
             return self._shard.begin_pull(fids, dense=dense).result()
 
     def push(self, push: Push) -> PushReceipt:
-        """Call Shard.push under the lock. Raises NotLeadingError unless this copy leads."""
+        """Apply a worker's gradients. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock:
             self._must_lead("a push")
             return self._shard.push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Call Shard.learn_examples under the lock. Raises NotLeadingError unless this copy leads."""
+        """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock:
             self._must_lead("per-example training")
             return self._shard.learn_examples(examples)
 
     def weights(self, most_rows: int) -> ShardWeights | None:
-        """Copy the weights, blocking other calls. Raises NotLeadingError unless this copy leads."""
+        """Copy the weights, blocking other calls. Raises NotLeadingError if not the shard's leader."""
         with self._lock:
             self._must_lead("a copy of its weights")
             return self._shard.weights(most_rows)
 
     def positions(self) -> Positions:
-        """Return the stream positions. Raises NotLeadingError unless this copy leads."""
+        """Return the applied stream offsets. Raises NotLeadingError if this is not the shard's leader."""
         with self._lock:
             self._must_lead("its positions")
             return self._shard.positions()
 
     def align(self, report: Report, wait_s: float, clock: Clock) -> Window | None:
-        """Pass a worker's report to SharedAligner.report, without blocking pulls and pushes."""
+        """Record a worker's progress, and return the event-time window that it may train on next, or None."""
         return self._aligner.report(report, wait_s, clock, self._shard.trained)
 
     def fence(self, owners: Mapping[str, int]) -> None:
@@ -193,9 +193,9 @@ class ConcurrentShard:
         is_ahead = after.generation == at.generation and after.epoch > at.epoch
         if self.log.size_bytes == 0 and after not in self._before_log and not is_ahead:
             raise ForeignBlockError(
-                f"shard {self.number} is at epoch {at.epoch} of generation {at.generation}, but the "
-                f"reader is at epoch {after.epoch} of generation {after.generation}; reload from a base "
-                "snapshot"
+                f"shard {self.number} is at version {at.epoch} (leader generation {at.generation}) and "
+                f"has no updates for a reader at version {after.epoch} (leader generation "
+                f"{after.generation}); reload from a base snapshot"
             )
         self.log.wait_for(after, wait_s, unless)
         return self.log.read(after)
@@ -206,9 +206,9 @@ class ConcurrentShard:
             return self._shard.digest()
 
     def cut(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
-        """End the current sync epoch and number it `epoch`, or the next number if None. seal() publishes it.
+        """End the current model version, numbering it `epoch` (None: the next number). seal() publishes it.
 
-        gather_rows: The changed rows to copy before releasing the lock. Raises NotLeadingError.
+        gather_rows: How many changed rows to copy before releasing the lock. Raises NotLeadingError.
         """
         with self._sealing:
             self._finish()
@@ -224,16 +224,15 @@ class ConcurrentShard:
                     self._gathered = self._shard.gather(gather_rows)
 
     def seal(self, epoch: int | None, sealed_us: int) -> Cursor:
-        """End the current sync epoch, publish its changes, and return the cursor of the newest finished
-        epoch.
+        """Publish the shard's changes since the last call as a new version, and return the newest version.
 
-        1. End the epoch, numbering it `epoch` or, if that is None, the next number.
-        2. Copy its changed rows in pieces, so that other calls can run in between.
-        3. Keep its block for the store.
-        4. Publish the block to readers, so that everything they have can be saved.
+        1. End the current version, numbering it `epoch` or, if that is None, the next number.
+        2. Copy the changed rows in pieces, so that other calls can run in between.
+        3. Keep the changes for the next checkpoint.
+        4. Publish the changes. This comes last, so that everything that a replica has can also be saved.
 
         A repeated or late request has no effect. If the shard has already used the number
-        (ps.server.unattended), it takes the next one. An epoch that an error interrupted is finished first.
+        (ps.server.unattended), it takes the next one. A version that an error interrupted is finished first.
         Raises NotLeadingError.
         """
         self.cut(epoch, sealed_us, self._first_turn_rows)
@@ -245,7 +244,7 @@ class ConcurrentShard:
         return self.uncommitted.end
 
     def follow(self, block: Block, still: Callable[[], bool]) -> bool:
-        """Apply a leader's block of changes. Return False if it is a duplicate or `still()` is False."""
+        """Apply an update from the shard's leader. Return False for a duplicate or if `still()` is False."""
         with self._lock:
             if not still() or not self._shard.apply(block):
                 return False
@@ -253,7 +252,7 @@ class ConcurrentShard:
         return True
 
     def lead(self, generation: int, epoch: int, follows: Cursor | None) -> None:
-        """Become the leader (see ShardPort.lead). Raises SpecError."""
+        """Make this process the shard's leader, with `generation` as its fencing token. Raises SpecError."""
         with self._sealing:
             self._finish()
             with self._lock:
@@ -292,8 +291,8 @@ class ConcurrentShard:
         """Replace the shard with the earlier state `restored`, and publish the difference as the next update.
 
         changed: The feature IDs that may differ between the two states.
-        Raises SpecError, and changes nothing, if the shard is not at `positions` or the generation does not
-        increase.
+        Raises SpecError, and changes nothing, unless the shard is at the stream offsets `positions` and
+        `generation` is higher than its current fencing token.
         """
         with self._sealing:
             self._finish()
@@ -326,12 +325,12 @@ class ConcurrentShard:
             return self._shard.expire(now_s, _ALL_ROWS)
 
     def merge_unsaved(self) -> None:
-        """Merge the unsaved blocks if they exceed their limits."""
+        """Merge the updates that await a checkpoint, if they exceed their size or count limit."""
         if self.uncommitted.crowded():
             self.uncommitted.merge()
 
     def _finish(self) -> None:
-        """Finish copying and publishing the changes of the sync epoch that has just ended, if any."""
+        """Finish copying and publishing the changes of the model version that has just ended, if any."""
         while True:
             with self._lock:
                 if self._gathered is None and not self._shard.is_sealing:
@@ -355,16 +354,17 @@ class ConcurrentShard:
         found = self._shard.positions()
         if found != dict(positions):
             raise SpecError(
-                f"{self._where}: shard {self.number} is at {found}, but the newest checkpoint is at "
-                f"{dict(positions)}; pause the workers and save a checkpoint before rolling back"
+                f"{self._where}: shard {self.number} has trained up to the offsets {found}, but the "
+                f"newest checkpoint is at {dict(positions)}; pause the workers and save a checkpoint "
+                "before rolling back"
             )
 
     def _must_rise_to(self, generation: int) -> None:
         at = self._shard.cursor.generation
         if at >= generation:
             raise SpecError(
-                f"{self._where}: shard {self.number} is at generation {at} and cannot lead at "
-                f"generation {generation}; use a higher generation"
+                f"{self._where}: shard {self.number} cannot lead at generation {generation}, because it "
+                f"has already seen the fencing token {at}; use a higher generation"
             )
 
     def _must_lead(self, requested: str) -> None:
@@ -372,7 +372,7 @@ class ConcurrentShard:
             raise NotLeadingError(
                 self._where,
                 requested,
-                f"it holds shard {self.number} of {self.shards} but is not the leader",
+                f"this process holds a copy of shard {self.number} of {self.shards} but is not the leader",
             )
 
 

@@ -100,7 +100,7 @@ class CheckpointCatalog:
         )
 
     def positions(self) -> list[Positions]:
-        """Return the stream positions of all checkpoints, including those with missing files."""
+        """Return the stream offsets of all checkpoints, including those with missing files."""
         names = [name for files in self._manifest_files() for name in files]
         return [manifest.positions for manifest in self._read_all(names, {}, set()).values()]
 
@@ -144,7 +144,7 @@ class CheckpointCatalog:
         return self.chain_without(manifest, ()) or manifest
 
     def find(self, which: str) -> Cursor:
-        """Resolve a snapshot name or epoch number to its newest checkpoint. Raises NoCheckpointError."""
+        """Return the newest checkpoint with this snapshot name or number. Raises NoCheckpointError."""
         inventory = self.survey()
         if which in inventory.pins:
             return inventory.pins[which]
@@ -161,7 +161,7 @@ class CheckpointCatalog:
         )
 
     def newest_cursor(self) -> Cursor:
-        """Return the highest epoch and generation of any file, even a corrupt one, or (0, 0) if none."""
+        """Return the highest version number and fencing token of any file, even a corrupt one, or (0, 0)."""
         seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._cursors(folder)]
         generations = [at.generation for at in seen] + self._fencing_tokens()
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
@@ -195,7 +195,7 @@ class CheckpointCatalog:
                 gone.add(found.at)
 
     def _newest_if_whole(self) -> Manifest | None:
-        """Return the newest manifest if all its files exist. This common case needs no full survey."""
+        """Return the newest checkpoint's manifest if all its files exist, without reading other manifests."""
         known = self._cursors(MANIFESTS)
         pinned = [snapshot.manifest.at for snapshot in self.snapshots()]
         if not known or newest_first(known)[0] != newest_first(known + pinned)[0]:

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The files of a store at one moment.
+    """A listing of a checkpoint store's files at one moment.
 
-    blocks, bases: Sizes in bytes, by shard and cursor. manifest_files: All manifest files, even corrupt ones.
-    manifests: The readable manifests, including those in snapshots, without their `worker` state.
-    pins: The cursor of each named snapshot. snapshot_files: The snapshot files by file name.
-    faults: The error of each unreadable manifest or snapshot. foreign: Those written in another format
-        version.
-    fencing_tokens: The tokens of all leases.
+    blocks, bases: The sizes in bytes of incremental updates and of full snapshots, by shard and version.
+    manifest_files: All manifest files, even corrupt ones.
+    manifests: The readable manifests, including those of named snapshots, without their `worker` state.
+    pins: The version of each named snapshot. snapshot_files: The named snapshots' files by file name.
+    faults: The error of each unreadable manifest or snapshot. foreign: The files in another format version.
+    fencing_tokens: The tokens of all writers that have locked the store.
     """
 
     blocks: Mapping[tuple[int, Cursor], int] = field(default_factory=dict)
@@ -105,9 +105,9 @@ class Inventory:
         return replace(chain, base=at, blocks=tuple(reversed(blocks)))
 
     def _predecessors(self, shard: int, manifest: Manifest) -> dict[Cursor, Cursor | None]:
-        """Map each of a shard's blocks to the cursor that it follows, or to None for a first block.
+        """Map each of a shard's update files to the version that it follows, or to None for a first update.
 
-        A cursor identifies a single block, so all chains agree.
+        A version identifies a single update file, so all checkpoints agree on this mapping.
         """
         found: dict[Cursor, Cursor | None] = {}
         for other in (manifest, *self.manifests.values()):
@@ -118,15 +118,12 @@ class Inventory:
 
 
 def age_order(at: Cursor) -> tuple[int, int]:
-    """Return the sort key of a checkpoint: its generation, then its epoch.
-
-    A late checkpoint from a replaced writer therefore sorts before all checkpoints of the new writer.
-    """
+    """Return a checkpoint's sort key, under which a replaced writer's checkpoints precede its successor's."""
     return at.generation, at.epoch
 
 
 def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
-    """Sort checkpoint cursors from newest to oldest."""
+    """Sort checkpoint IDs (version number and writer's fencing token) from newest to oldest."""
     return sorted(cursors, key=age_order, reverse=True)
 
 
@@ -141,7 +138,7 @@ def names_of(manifest: Manifest) -> list[str]:
 
 
 def blocks_added(previous: ShardChain | None, chain: ShardChain) -> tuple[Cursor, ...] | None:
-    """Return the blocks that a shard's file list adds to `previous`, or None if it does not extend that list."""
+    """Return the update files that a shard's file list appends to `previous`, or None if they diverge."""
     if previous is None or previous.base != chain.base:
         return None
     before = len(previous.blocks)

@@ -101,7 +101,7 @@ class RebaseSource:
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """A planned section of the new snapshot, built from the old section that starts at bucket old_first.
+    """A range of hash buckets to write to the new snapshot, and where to read it in the old snapshot.
 
     source: The index of the old shard. changed: An upper bound on the number of changed feature IDs.
     """
@@ -130,11 +130,11 @@ def rebase(
     reset_filter: ResetFilter = NO_RESET,
     on_section: Callable[[int], None],
 ) -> int:
-    """Merge the sources' checkpoint files into one base snapshot at cursor `at`, and return its size.
+    """Merge the old shards' checkpoint files into one full snapshot at version `at`, and return its size.
 
     sources: The old shards, ordered by hash bucket.
     header: Builds the new header from the sources' headers. reset_filter: Selects the rows to drop.
-    memory_bytes: The budget for changes, on top of one block and two sections.
+    memory_bytes: The memory for changed rows, not counting one update file and two snapshot sections.
     on_section: Called with the bytes written so far.
     Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
@@ -194,13 +194,13 @@ def _record_shape(shapes: Shapes, table: str, shape: tuple[int, int]) -> None:
     if known != shape:
         raise ShapeError(
             f"the rows of table {table!r} change from {known[0]} weights and {known[1]} state values to "
-            f"{shape[0]} and {shape[1]} within a chain; a table that was reset needs a chain that "
-            "starts with a new base snapshot"
+            f"{shape[0]} and {shape[1]} within one checkpoint's files; a table that was reset needs a "
+            "new base snapshot"
         )
 
 
 def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
-    """Yield the sections to write, ordered by table name and then by bucket."""
+    """Yield the sections of the new snapshot, ordered by table name and then by hash bucket."""
     for table, shape in shapes.items():
         for number, source in enumerate(sources):
             base = source.chain.base
@@ -226,7 +226,7 @@ def _plan(sources: Sequence[RebaseSource], shapes: Shapes) -> Iterator[_Piece]:
 
 
 def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterator[list[_Piece]]:
-    """Split the planned sections into consecutive groups whose changes fit in memory_bytes."""
+    """Split the snapshot's sections into consecutive groups whose changed rows fit in memory_bytes."""
     window: list[_Piece] = []
     used = 0
     for piece in pieces:
@@ -243,7 +243,7 @@ def _windows(pieces: list[_Piece], shapes: Shapes, memory_bytes: int) -> Iterato
 def _gather(
     sources: Sequence[RebaseSource], shapes: Shapes, window: list[_Piece], reset_filter: ResetFilter
 ) -> None:
-    """Load the changed rows that a group of planned sections needs from the incremental blocks."""
+    """Load from the update files the changed rows for the snapshot sections in `window`."""
     for source in sources:
         source.changes = {}
     for (table, number), group in groupby(window, lambda piece: (piece.table, piece.source)):

@@ -57,9 +57,9 @@ class ThrottledProgress:
 
 @dataclass(frozen=True, slots=True)
 class ResumeSpec:
-    """The options for resuming a run.
+    """The options for resuming a run from a checkpoint.
 
-    epoch: The checkpoint, by default the newest intact one. reset: The parts of the model that start empty.
+    epoch: The checkpoint number (default: the newest intact one). reset: The model parts that start empty.
     """
 
     epoch: int | None = None
@@ -68,9 +68,9 @@ class ResumeSpec:
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """The starting point of a run. `manifest` is None if the store has no checkpoint.
+    """The checkpoint that a run starts from. `manifest` is None if the store has no checkpoint.
 
-    chains: The files to restore the shards from. newest: The highest epoch in the store.
+    chains: The files to restore each shard from. newest: The highest model version in the store.
     is_rewritten: Whether those files are new base snapshots that no stored manifest references yet.
     """
 
@@ -83,7 +83,7 @@ class ResumePoint:
 class Restorer:
     """A loader that restores shards from a checkpoint store, avoiding corrupt files. Not thread-safe.
 
-    notify: Receives progress and error messages. memory_bytes, run_tasks: Used for resharding.
+    `notify` receives progress and error messages. Resharding runs in `run_tasks`, within `memory_bytes`.
     """
 
     def __init__(
@@ -228,8 +228,8 @@ class Restorer:
     ) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint as one new base snapshot per shard, and return each shard's file list.
 
-        at: An unused cursor of the caller's generation. Resuming needs a later generation.
-        Raises SpecError or StoreError.
+        `at` must be an unused version number with the caller's fencing token. The run must then resume with a
+        higher token. Raises SpecError or StoreError.
         """
         progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._notify)
         chains, _ = reshard_bases(

@@ -1,4 +1,4 @@
-"""Copy out the rows that changed in a sync epoch while training continues, or export all rows."""
+"""Copy the rows that changed since the last model version while training continues, or export all rows."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class Sealing:
         self._removed: U64 | None = None
 
     def reject_while_sealing(self) -> None:
-        """Raise SealInProgressError if the changes of a finished sync epoch are still being copied."""
+        """Raise SealInProgressError if the changed rows of the last model version are still being copied."""
         if self._removed is not None:
             raise SealInProgressError(
-                f"table {self._rows.spec.name!r} is being sealed; call gather() until it is done, then "
-                "finish_seal()"
+                f"table {self._rows.spec.name!r} is being sealed (its changed rows are being copied); "
+                "call gather() until it is done, then finish_seal()"
             )
 
     def begin(self) -> None:

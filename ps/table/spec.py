@@ -29,9 +29,9 @@ _MAX_TTL_S = (1 << 32) - 1
 
 @dataclass(frozen=True, slots=True)
 class SlotPolicy:
-    """The expiry, admission and learning rate of one slot in a table.
+    """The expiry, admission and learning rate settings of one feature (slot) in an embedding table.
 
-    ttl_s: A fid that is unseen for this much event time loses its row. None disables expiry.
+    ttl_s: An ID that is not seen for this many seconds of event time loses its row. None disables expiry.
     learning_rate: Overrides the optimizer's learning rate.
     """
 
@@ -52,12 +52,12 @@ class SlotPolicy:
 
 @dataclass(frozen=True, slots=True)
 class TableSpec:
-    """The configuration of a table with `width` words per row, shared by the given slots.
+    """The configuration of a table with `width` 32-bit values per row, shared by the given feature slots.
 
     rule: An embedding table's optimizer, or a state table's merge rule. is_served: Whether replicas hold it.
     capacity_rows: The maximum number of rows, by default as many as memory allows up to 2^28.
     on_full: At capacity, "error" rejects the push, and "evict" frees the least recently seen rows.
-    remembered_fids, admission_window_s: The admission filter's size and time window (ps.admission).
+    remembered_fids, admission_window_s: The size and time window of the filter that admits new IDs.
     served_as: The number format on replicas. Shards always keep float32.
     serves_evidence: Whether replicas also keep each row's uncertainty estimate (serving.replica.evidence).
     """

@@ -68,8 +68,9 @@ class Predictor:
         name: str | None = None,
         weights: WeightSource | None = None,
     ) -> None:
-        """Create a predictor. name: The model's name in requests (default: the replica's, which may be a
-        fingerprint). weights: The source of weights (default: the replica).
+        """Create a predictor that reads from `weights` (default: the replica).
+
+        name: The model's name in requests. The default is the replica's model name, which may be a hash.
         """
         self.name = name or replica.model
         self.replica = replica
@@ -209,7 +210,7 @@ class Predictor:
             return self._prediction(model, model.forward(inputs), weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
-        """Fill in a batch's statistics, histories and attributes, and then score each example."""
+        """Fill in a batch's count, history and attribute features, and then score each example."""
         return self.predict_batch(self.completed(batch, slates) if batch.size else batch)
 
     def logits(self, batch: Batch) -> F32:

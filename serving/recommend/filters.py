@@ -29,10 +29,10 @@ _MOST_FILTERS = 32
 
 
 class AttributeFilter(NamedTuple):
-    """A retrieval filter on one item attribute. An empty array means that the condition is not set.
+    """A retrieval filter on one item attribute. Each condition is an array, which is empty if not set.
 
-    any_of, none_of: Sorted values, where NaN means unknown. at_least, at_most: One bound each. For integers
-        too large for float64, all arrays are complex, with the rounding error as the imaginary part.
+    `any_of` and `none_of` hold sorted values (NaN: unknown). `at_least` and `at_most` hold one bound each.
+    Integers too large for float64 are stored as complex numbers, with the rounding error as imaginary part.
     """
 
     feature: str
@@ -83,8 +83,8 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attribu
         if one.feature not in by_name:
             raise FeatureValueError(
                 one.feature,
-                "cannot be used in a filter; only categorical and numeric features with attribute_of: "
-                f"{spec.recommended} can ({', '.join(known) or 'the job has none'})",
+                "cannot be used in a filter; filters accept only categorical and numeric features that "
+                f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
             )
     return [_filter(one, by_name[one.feature], spec) for one in messages]
 

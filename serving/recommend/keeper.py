@@ -50,7 +50,7 @@ def read_rows(weights: WeightSource, table: str, fids: U64) -> F32:
 
 
 class CatalogKeeper:
-    """Maintains `catalog` and, for large catalogs, the IVF index `groups`. One writer, many readers."""
+    """Keeps the retrieval item catalog and its IVF index up to date. Allows one writer and many readers."""
 
     def __init__(self, predictor: Predictor, exact_up_to: int | None) -> None:
         self._replica = predictor.replica
@@ -107,7 +107,7 @@ class CatalogKeeper:
         return not self._new
 
     def catch_up(self) -> bool:
-        """Refresh one chunk of the queued items. Return False if none were left."""
+        """Update a chunk of new or changed items in the retrieval catalog. Return False if none remain."""
         if self._new:
             self._refresh(self._new.popleft())
         elif self._changed:

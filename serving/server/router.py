@@ -45,7 +45,6 @@ class ModelRouter:
     """
 
     def __init__(self, own: ModelHandlers) -> None:
-        """Start with the job's own model, which the server always keeps."""
         self._own = own
         self._models = _Models(own, {own.name: own}, TrafficSplit(own.name))
         self.never_waits = own.never_waits

@@ -49,8 +49,9 @@ class PredictServer(ModelServer):
         *,
         is_warmed_up: bool = False,
     ) -> None:
-        """Create the server. impressions: Where to log shown items, if anywhere. is_warmed_up: True if this
-        process is already warmed up, for example because it was forked from one that was.
+        """Create the server. Shown items are logged to `impressions`, if given.
+
+        is_warmed_up: Whether to skip the warm-up, as in a process forked from a warmed-up one.
         """
         super().__init__(config or ServingConfig())
         self.metrics = ServingMetrics(predictor.replica)

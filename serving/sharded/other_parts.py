@@ -60,7 +60,7 @@ class OtherParts:
     def __init__(
         self, held: Replica, parts: Sequence[PartClient | None], rule: VersionRule
     ) -> None:
-        """Create the source. parts: One client per partition, with None for the partition that `held` stores.
+        """Combine the local replica `held` with `parts`, which has a client per partition (None for `held`).
 
         rule: Decides which model versions may be combined in one response.
         """
@@ -109,7 +109,8 @@ class OtherParts:
                 route, into = routes[name], rows[name]
                 if len(weights) != there[name].size * into.shape[1] * into.itemsize:
                     raise ServingError(
-                        f"part {client.part} returned rows of the wrong width for table {name!r}"
+                        f"the server for model part {client.part} returned rows of the wrong width for "
+                        f"table {name!r}"
                     )
                 read = np.frombuffer(weights, "<f4").reshape(-1, into.shape[1])
                 into[route.order[route.of(part)]] = read
@@ -180,7 +181,8 @@ class OtherParts:
         why = self._rule.rejection(version)
         if why is not None:
             raise PartAwayError(
-                f"this server's model version cannot be combined with the other parts: {why}"
+                "this server's model version cannot be combined with those of the servers that hold "
+                f"the other parts of the model: {why}"
             )
 
     def _oldest(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:

@@ -75,7 +75,7 @@ def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> No
         # Whoever may add models gets neither the secrets of this process nor has it run code.
         rejected(ModelSource("", job_text(job="${HOME}"), "x.yaml"), SpecError, "HOME is not set")
         band = {"band": {"function": "no_such_module:f", "of": {"user_id": "number"}}}
-        rejected(source_of(tmp_path, "new", computed=band), SpecError, "code is not added")
+        rejected(source_of(tmp_path, "new", computed=band), SpecError, "cannot load new code")
         rejected(wider, SpecError, "reads user_segment, which no served model reads")
         past = learned(tmp_path, "past", source={"format": "synthetic", "records": 500})
         target.add_model(past, 0.0, new_columns=False)

@@ -122,7 +122,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
                 assert client.predict({"user_id": 1}, [{"item_id": 1}], model=model).model == model
         url = str(folder / "weekly")
         assert [key for key in base_models._HELD if key[0] == url] == [(url, newest_number(url))]
-    with pytest.raises(SpecError, match="need its job file"):
+    with pytest.raises(SpecError, match="put its job file on"):
         followed_model(replace(source, folder=str(folder / "elsewhere")), resolve)
 
 

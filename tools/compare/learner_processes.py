@@ -55,7 +55,7 @@ class LearnerProcesses:
         return [part.pid for part in self._parts]
 
     def compile(self, plans: Sequence[Plan]) -> None:
-        """Compile the kernels of these plans. Raises the errors of LearnerServer.compile()."""
+        """Compile the numba kernels that these jobs need. Raises the errors of LearnerServer.compile()."""
         self._server.compile(Compile([_to_send(plan) for plan in plans]))
 
     def learn(
@@ -110,10 +110,7 @@ class LearnerProcesses:
         clock: Clock,
         changed: threading.Condition,
     ) -> dict[int, SentStream]:
-        """Assign the trials to processes, and return the shared streams.
-
-        Tried values often ascend in cost, so trials are assigned in snake order.
-        """
+        """Assign trials to processes in snake order, as later ones often cost more. Return their streams."""
         dealt: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
         there_and_back = [*dealt, *reversed(dealt)]
         for place, one in enumerate(trials):
@@ -250,7 +247,7 @@ class _Part:
 
 
 def _to_send(plan: Plan) -> Plan:
-    """Return a picklable copy of the plan, with a placeholder source and without its callbacks."""
+    """Return a picklable copy of a job configuration, with a placeholder source and without callbacks."""
     source = PlaceholderSource(tuple(plan.source.partitions()))
     return replace(
         plan,

@@ -1,4 +1,4 @@
-"""Read and prepare a plan's stream once for several models that train on the same examples."""
+"""Read and prepare a job's data once for several models that train on the same examples."""
 
 from __future__ import annotations
 

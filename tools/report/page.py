@@ -23,7 +23,7 @@ Legend = tuple[tuple[str, int], ...]
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """A headline metric in a report. `record` is a reference value; `good` is None without a threshold."""
+    """A headline metric in a report. `note` is a caption, and `good` is None if the value is not rated."""
 
     name: str
     value: str

@@ -45,7 +45,7 @@ class ClosedWindows:
 
     @classmethod
     def of(cls, windows: Mapping[int, Any], *, of_numbers: bool) -> ClosedWindows:
-        """Build the columns from a mapping of window numbers to sums."""
+        """Create an instance from a mapping of time window numbers to their metric sums."""
         numbers = sorted(windows)
         columns: Columns = {}
         for place, name in enumerate((SettledNumbers if of_numbers else SettledSums)._fields):
@@ -95,7 +95,6 @@ class ClosedWindows:
         return ClosedWindows(False, numbers, _added(own, others))
 
     def _spread(self, numbers: I64) -> Columns:
-        """Return the columns expanded to the window numbers `numbers`, with empty sums for added windows."""
         if len(numbers) == len(self):
             return self.columns
         places, spread = numbers.searchsorted(self.numbers), {}
@@ -140,7 +139,9 @@ class ClosedWindows:
             else:
                 columns[name] = np.frombuffer(state[name], "<i8")
         if any(len(values) != len(numbers) for values in columns.values()):
-            raise ValueError("the sums of closed windows differ in length")
+            raise ValueError(
+                "the saved metrics are corrupt: their per-window arrays differ in length"
+            )
         check_ascending(numbers)
         return cls(of_numbers, numbers, columns)
 

@@ -96,7 +96,7 @@ class GroupedSums:
         self._rows = {name: row for row, name in enumerate(values, start=1)}
 
     def _rows_of(self, names: list[str], counts: I64) -> I64:
-        """Return each value's row, allocating new rows. Values that do not fit get row 0."""
+        """Return each group's row in the metric sums. New groups get a new row, or row 0 if none is free."""
         new = [i for i, name in enumerate(names) if name not in self._rows]
         if len(self._rows) + len(new) > 2 * self.capacity:
             self._retire()

@@ -64,7 +64,7 @@ class NumberSums:
 
     @property
     def examples(self) -> I64:
-        """The number of examples in each set, as int64[n_rows]."""
+        """The number of examples in each group, as int64[n_rows]."""
         return self._sums[:, 0].astype(np.int64)
 
     def add(

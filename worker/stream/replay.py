@@ -59,7 +59,7 @@ class ReplaySpec:
 
 
 def block_of(partition: str, offset: int) -> Span | None:
-    """Return the replay block (a range of offsets) that contains `offset`, or None early in the partition."""
+    """Return the offset range around `offset` that shares one replay sample, or None near the start."""
     if offset < _FIRST_BLOCK:
         return None
     length = min(1 << (offset.bit_length() - 1), _LONGEST_BLOCK)

@@ -1,7 +1,7 @@
-"""A stream that is read once and shared by several learners, each of which gets every item in order.
+"""A stream that is read once and shared by several consumer threads, which each get every item in order.
 
-Items form a linked list, so an item is freed once all followers have passed it. The follower that reaches the
-end produces the next items for all, and none may lead the slowest by more than `most_ahead`. Followers take
+Items form a linked list, so an item is freed once all consumers have passed it. The consumer that reaches the
+end produces the next items for all, and none may lead the slowest by more than `most_ahead`. Consumers take
 turns, because running more of them than there are CPUs would only cause GIL contention.
 """
 
@@ -49,9 +49,10 @@ class SharedStream(Generic[T]):
         at_work: int | None = None,
         processor_s: Callable[[], float],
     ) -> None:
-        """Share `items` among `followers` threads, of which at most `at_work` run at once (None for all).
+        """Share `items` among `followers` consumer threads. At most `at_work` (None: all) run at once.
 
-        most_ahead, at_once: The fastest follower's maximum lead, and the items produced at a time.
+        most_ahead: The maximum number of items by which the fastest consumer may lead the slowest.
+        at_once: The number of items to produce at a time.
         """
         self._items = items
         self._most_ahead = max(most_ahead, at_once)

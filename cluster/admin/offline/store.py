@@ -60,7 +60,7 @@ class OfflineStore:
         return cls(open_location(url, deadline_s=wanted_s), SystemClock(), wanted_s)
 
     def admin_address(self) -> str | None:
-        """Return the admin address of the job that holds the lease, or None if no job is reachable."""
+        """Return the admin address of the job that has locked the store, or None if no job is reachable."""
         lease = lease_in_force(self.location, self.clock.now_us())
         return None if lease is None or _is_out_of_reach(lease.holder) else lease.holder.admin
 
@@ -303,7 +303,6 @@ class OfflineStore:
         )
 
     def _check(self) -> None:
-        """Raise SpecError if the location is not a checkpoint store."""
         try:
             identity = read_identity(self.location)
         except CorruptFileError:
@@ -336,9 +335,9 @@ def _ago(seconds: float) -> str:
 
 
 def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
-    """Return a progress text if the store's newest lease shows a coordinator being replaced, else None.
+    """Return a progress message if the store's lock shows that a coordinator is being replaced, else None.
 
-    Coordinators are not replaced for single-process jobs, after a clean exit, or once the lease has expired.
+    Coordinators are not replaced in single-process jobs, after a clean exit, or once the lock has expired.
     `may_connect` allows probing the admin service of a coordinator on another machine.
     """
     if record is None or record.released or not record.holder.is_replaced:

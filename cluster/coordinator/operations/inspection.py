@@ -38,7 +38,9 @@ def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[In
     shard = int(even_shard_map(job.shards)[bucket])
     led = job.leaders.of(shard)
     if led is None:
-        raise ShardUnavailableError(f"shard {shard}", "it is being replaced")
+        raise ShardUnavailableError(
+            f"shard {shard}", "the shard's leader is being replaced; try again shortly"
+        )
     return led.instance.port.inspect_fid(fid, table)
 
 
@@ -77,7 +79,9 @@ def _request_all(
     led = job.leaders.all()
     if len(led) < job.shards:
         missing = [shard for shard in range(job.shards) if shard not in led]
-        raise ShardUnavailableError(f"shard {missing[0]}", "it is being replaced")
+        raise ShardUnavailableError(
+            f"shard {missing[0]}", "the shard's leader is being replaced; try again shortly"
+        )
     answers = job.fanout.each(
         what, led, lambda _, one: ask(one.instance.port), _CALL_TIMEOUT_S, requested
     )

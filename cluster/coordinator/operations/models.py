@@ -245,7 +245,9 @@ def _check_ready(
         )
     behind = [by for report in ready if (by := _behind_s(report, name)) is not None]
     if len(behind) < len(ready):
-        raise SpecError(f"{name} has not trained on anything yet; wait until its job has")
+        raise SpecError(
+            f"{name} has not trained on anything yet; wait until its job has trained on some data"
+        )
     behind_s = max(behind)
     if not behind_s <= max_behind_s:
         over = {"vanished": "has died", "ended": "has ended"}.get(trainer)

@@ -38,7 +38,7 @@ class Followers:
             self._changed.wait_for(lambda: self.are_reported(but=but), _GONE_S)
 
     def are_reported(self, *, but: str) -> bool:
-        """Return whether every monitoring command except `but` has seen the job end."""
+        """Return whether all CLI commands that monitor the job, except `but`, know that the job has ended."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:
             return all(seen_s <= since_s for who, seen_s in self._seen_s.items() if who != but)

@@ -97,7 +97,7 @@ def is_current_process() -> bool | None:
 
 
 def preferring(node_id: str) -> dict[str, str]:
-    """Return the options that put a STRICT_PACK placement group on a machine if that has the capacity."""
+    """Return the Ray placement group options that prefer the given node if it has enough capacity."""
     from ray.util.placement_group import placement_group
 
     name = "_soft_target_node_id"

@@ -18,9 +18,9 @@ class JobPoll:
 
     process: The coordinator's process ID. said: The new messages for the user.
     step: The current startup step, or None once training runs. progress: None during startup.
-    ended: The stream has ended. result: Set after a graceful stop.
+    ended: Whether the stream has ended. result: The final result, after a graceful stop.
     serving, http, admin, events, page: The addresses of the replicas and services.
-    stages: The workers' seconds per stage (worker.stages).
+    stages: The seconds that workers spent in each stage of the training loop.
     """
 
     process: str
@@ -40,10 +40,10 @@ class JobPoll:
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """The final result of a job.
+    """The final result of a job, with its serialized metrics and, if requested, a hash of its model.
 
-    metrics: ProgressiveMetrics.to_dict(). digest: RunningJob.digest(), if requested.
-    unsaved: Why the last checkpoint is incomplete, if it is. is_handed_over: A new run replaces this one.
+    unsaved: Why the last checkpoint is incomplete, if it is.
+    is_handed_over: Whether a new run replaces this one.
     """
 
     progress: RunProgress

@@ -22,9 +22,7 @@ class CommitHistory:
     """A Delta or Iceberg table's commits by index, with 0 as the newest. Not thread-safe.
 
     The last entry is a synthetic commit that summarizes all commits that have expired from the table's log.
-
-    position: A function that returns how many records of a file were trained on, or None if it was never
-        read.
+    `position` returns how many records of a file were trained on, or None if the file was never read.
     """
 
     def __init__(self, table: LakeTable, position: Callable[[str], int | None]) -> None:
