@@ -88,8 +88,7 @@ class Learner(Protocol):
         ...
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
-        """Stop training. Return the results that collect() has not returned, and those of unconfirmed
-        batches.
+        """Stop training, and return the results of uncollected batches and of unconfirmed batches.
 
         An unconfirmed batch's gradients may or may not have reached the shards. Its result assumes they did.
         """

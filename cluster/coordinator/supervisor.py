@@ -104,9 +104,7 @@ class Supervisor:
                 self._leadership.look_again()
 
     def step(self) -> None:
-        """Check the shard leaders, standbys, stream partitions and surplus processes once. Raises
-        FencedError.
-        """
+        """Check shard leaders, standbys, stream partitions and surplus processes. Raises FencedError."""
         if not self._leadership.is_suspended:
             self._review_leaders()
         if self._is_poll_due():

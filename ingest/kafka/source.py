@@ -294,8 +294,7 @@ class KafkaTopicSource:
     def _next_left(
         self, partition: str, offset: int, silent_s: float, cut_off_at: int | None
     ) -> int:
-        """Return the offset at which to resume after the broker reported `offset` missing. Raises
-        SourceError.
+        """Return where to resume after the broker reported `offset` as missing. Raises SourceError.
 
         silent_s: Seconds since the last message. cut_off_at: The offset where the log was truncated, if any.
         """

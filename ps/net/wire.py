@@ -139,9 +139,7 @@ class Message:
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
-        """Yield a reader of the `length` fields in the message head. On exit, check that all arrays were
-        read.
-        """
+        """Yield a reader of the header, which has `length` fields. On exit, check all arrays were read."""
         name = self.kind.name.lower()
         try:
             yield Fields(name, self._head, "head", length)

@@ -58,10 +58,10 @@ class PartClient(ServiceClient):
         timeout_s: float = TIMEOUT_S,
         hedge_after_s: float = HEDGE_AFTER_S,
     ) -> None:
-        """Connect to the servers that hold one partition of the embeddings. Raises ConfigError without
-        targets.
+        """Connect to the servers that hold one partition of the embeddings.
 
         rule: Decides which model versions are acceptable. Servers with other versions are skipped.
+        Raises ConfigError if there are no targets.
         """
         self.part = part
         self._rule = rule

@@ -46,9 +46,9 @@ class ObservedColumns:
 
 
 class Sums(NamedTuple):
-    """The totals of one time window. All fields except `examples` and `rejected` (invalid records) cover only a
-    sample.
+    """The totals of one time window.
 
+    All fields except `examples` and `rejected` (invalid records) cover only a sample of the examples.
     products: The sum of label × prediction.
     gradients: The number of batches. norms: The sum of their log gradient norms.
     """
