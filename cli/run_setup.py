@@ -37,7 +37,7 @@ def planned(
     keep_going: bool = False,
     follow: bool = False,
 ) -> Plan:
-    """Resolve a job or job file into a plan, applying overrides. Raises JobFileError or SourceError.
+    """Build a job's full configuration, with command-line overrides. Raises JobFileError or SourceError.
 
     keep_going: Tolerate any share of invalid records.
     follow: Wait for new records at the end of the source, unless the job file says otherwise.
@@ -158,7 +158,7 @@ def local_run(
 ) -> LocalRun:
     """Create a run in this process: open the checkpoint store, check the checkpoint and compile the kernels.
 
-    A `waiting` process has already compiled them. Progress goes to both the reporter and `on_progress`.
+    Compiling is skipped if a standby process is passed as `waiting`. `on_progress` also receives progress.
     """
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url

@@ -21,14 +21,15 @@ class RunProgress:
     examples: Examples trained on so far, including `examples_before` from earlier runs.
     quarantined: Rejected records, by reason.
     batches_dropped: Batches whose gradient was not finite.
-    late: Examples more than source.lateness behind the event clock. They were still trained on.
+    late: Examples more than source.lateness behind the latest event time. They were still trained on.
     retimed: Examples whose event time was far ahead and was replaced by their neighbors'.
-    repeated, passed_over: Records skipped as duplicates, and as non-events (such as deletes) or by request.
+    repeated: Duplicates that were skipped. passed_over: Records skipped by request or as non-events
+        (deletes).
     window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
-    staleness_*: Seconds from reading an example to serving its update, over recent blocks.
-    saved_epoch: The epoch of this run's newest checkpoint. state: As in `ps-admin status`.
-    history: The progress of the history stage, while that stage runs.
-    held: The guard's reasons to hold publishing. stall: Why training is stalled although data is waiting.
+    staleness_*: Seconds from reading an example to serving its update, over recent model updates.
+    saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
+    history: The progress through the historical data, until training reaches the live stream.
+    held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
     """
 
     elapsed_s: float

@@ -144,7 +144,7 @@ def check_registry(
 def client_settings(
     section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
 ) -> dict[str, str]:
-    """Return the librdkafka connection settings for the section at `place`. Raises JobFileError."""
+    """Return the librdkafka settings of the job file section at key path `place`. Raises JobFileError."""
     found = _tls_files(section.tls, folder, errors, place)
     if section.sasl is not None:
         found["sasl.mechanism"] = section.sasl.mechanism

@@ -194,8 +194,8 @@ class DenseSection:
 
 
 class BaseSection(PydanticSection):
-    """A frozen base model trained by another job, such as a batch job. This job uses the base model's newest
-    snapshot, switches to newer ones as they appear, and trains a correction on top.
+    """A frozen base model trained by another job, such as a batch job. This job adds its own logits to those
+    of the base model's newest snapshot, and switches to newer snapshots as they appear.
     """
 
     job: Text = key(

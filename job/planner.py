@@ -1,4 +1,4 @@
-"""Resolve a job into a plan: fill in defaults, build components, and reject invalid combinations."""
+"""Turn a job file into a full configuration (Plan), with defaults filled in and combinations checked."""
 
 from __future__ import annotations
 
@@ -77,12 +77,12 @@ def resolve(
     events_at: str | None = None,
     base: ModelSource | None = None,
 ) -> Plan:
-    """Build the plan of a job. Raises JobFileError, or SourceError if its source is missing.
+    """Build a job's full configuration. Raises JobFileError, or SourceError if its source is missing.
 
-    source, shards, store, init_from, base: Override the job file. Paths start at the working directory.
-    spread: Set for a run on a cluster. Its process counts override the cluster section.
-    follow: Wait for new records unless the job file says otherwise, and check that feedback reaches training.
-    events_at: Read the job's streams through the events service at this host:port, not from disk.
+    `source`, `shards`, `store`, `init_from` and `base` override the job file, with paths relative to the
+    working directory. `spread` gives the process counts of a cluster run, overriding the cluster section.
+    `follow` waits for new records unless the job file says otherwise, and checks that feedback reaches
+    training. `events_at` is the host:port of an events service to read the streams from, instead of the disk.
     """
     settings, errors = job.settings, ErrorLocations(job.document)
     cluster = cluster_section(job, errors, spread)
@@ -172,7 +172,6 @@ def _model_plan(
     look: FirstRecords,
     learned: TrainedModel | None,
 ) -> ModelPlan:
-    """Build the model's part of the plan. An existing checkpoint or base model determines the feature order."""
     stored = None if learned is None else learned.description.features
     if learned is None and bases is not None:
         stored = bases.snapshots()[0].manifest.description.features

@@ -20,7 +20,7 @@ LAST_PORT = 65_535
 
 
 def access(job: LoadedJob, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
-    """Resolve `tls` and `tokens` of the section under the key `service`. Raises JobFileError."""
+    """Return the TLS settings and tokens of the job file section `service`. Raises JobFileError."""
     return {
         "tls": None if section.tls is None else _tls(job, section.tls),
         "tokens": tuple(

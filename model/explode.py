@@ -48,7 +48,7 @@ class Exploded(NamedTuple):
 class _Values(NamedTuple):
     """A list column in which row i is values[starts[i] : starts[i] + lengths[i]] (both int64[n]).
 
-    closed: bool[n], True if the last value is empty, which may be a trailing separator as in "a|b|".
+    closed: bool[n], True if the row's last value is empty, as after the trailing separator in "a|b|".
     """
 
     starts: I64
@@ -147,13 +147,13 @@ class ExplodeSpec:
 
     @property
     def makes(self) -> tuple[str, ...]:
-        """The columns that exploding creates. They hide record columns with the same names."""
+        """The columns created by splitting records into examples. They hide same-named input columns."""
         label = (LABEL,) if self.gives_label else ()
         return (*self.lists, *label, *filter(None, [self.position]))
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The distinct record columns that exploding reads."""
+        """The distinct input columns that are read to split a record into one example per item."""
         marks = filter(None, [self.positive_in, self.positive_at])
         return tuple(dict.fromkeys([*self.lists.values(), *marks, *self.repeated]))
 
@@ -366,7 +366,6 @@ def _decoded(column: Column) -> tuple[Column, Bool]:
 
 
 def _taken(found: _Values, records: I64, places: I64) -> Column:
-    """Return each example's entry from its record's list, or null if that list is empty."""
     absent = found.lengths[records] == 0
     index: Any = pa.array(found.starts[records] + places, mask=absent)
     taken: Column = found.values.take(index)

@@ -34,10 +34,10 @@ PLACEHOLDERS = (
 
 @dataclass(frozen=True)
 class MissingTexts:
-    """The strings that are treated as null. The empty string and NaN always are.
+    """The strings that are treated as missing values, in addition to the empty string and NaN.
 
-    texts: Apply to every column and match by value, so "-1" also matches the integer -1.
-    in_numbers: Apply only to numbers, labels and times, because an ID such as "NA" (Namibia) is valid.
+    texts: Markers for every column. They match by value, so "-1" also matches the integer -1.
+    in_numbers: Markers for numbers, labels and times only, because an ID such as "NA" (Namibia) is valid.
     """
 
     texts: tuple[str, ...] = USUAL

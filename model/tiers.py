@@ -114,7 +114,7 @@ class TieredModel:
         return base.logits(Batch(batch.size, columns, batch.dense[:, numbers], batch.event_ts_us))
 
     def successor(self, dense: Mapping[str, F32]) -> dict[str, F32]:
-        """Return the dense update that switches to a newer base model, or {} if there is none."""
+        """Return the gradient that switches to a newer base model version, or {} if there is none."""
         newest = self._bases.newest()
         return {BASE: base_update(newest)} if newest > number_of(dense[BASE]) else {}
 

@@ -1,4 +1,4 @@
-"""Wrap a torch.nn.Module as a model, for plans that are built in Python. Job files use model.models.pytorch."""
+"""Wrap a torch.nn.Module as a model, for jobs configured in Python. Job files use model.models.pytorch."""
 
 from __future__ import annotations
 

@@ -146,8 +146,10 @@ class AdmissionFilter:
             clock[sketch.PERIOD_START_S] += halves * self._half_window_s
 
     def count(self, fid: int) -> int | None:
-        """Estimate the recent occurrences of a feature ID that has no row. The estimate may be slightly high.
-        Return None if the ID's slot does not count occurrences.
+        """Estimate the recent occurrences of a feature ID that has no embedding yet. It may overcount
+        slightly.
+
+        Return None if the feature's admission policy does not count occurrences.
         """
         kind = self._policies[2 * int(self._slot_policy[fid >> _SLOT_BITS])]
         if kind != admit.ADMIT_AFTER:
@@ -156,7 +158,7 @@ class AdmissionFilter:
         return int(sketch.sketch_count(np.uint64(fid), cells, wide_cells, periods, clock))
 
     def delta(self) -> FilterDelta | None:
-        """Return the sketch's cache lines that changed since the last call, or None if no slot counts IDs."""
+        """Return the parts of the count sketch changed since the last call, or None if nothing is counted."""
         if not self._counts:
             return None
         lines = self._changed_lines()
@@ -228,10 +230,9 @@ class AdmissionFilter:
             self._changed[whole] = np.uint64((1 << rest) - 1)
 
     def mark_different(self, other: AdmissionFilter) -> None:
-        """Mark the sketch's cache lines that differ from `other` as changed, so that the next delta has them.
+        """Mark the parts of the count sketch that differ from `other`, so that the next delta() returns them.
 
-        Lines that have expired only in `other` are marked too. If the configurations differ, all lines are
-        marked.
+        Parts that have expired only in `other` are marked too. If the configurations differ, all are marked.
         """
         if (self._lines, self._clock[sketch.WIDE]) != (other._lines, other._clock[sketch.WIDE]):
             self.mark_all()
@@ -251,11 +252,11 @@ class AdmissionFilter:
             self._changed[first : first + words.size] |= words
 
     def forget_changes(self) -> None:
-        """Clear all change marks. Use this when readers have received the changes another way."""
+        """Forget which counts have changed. Use this when replicas received the changes another way."""
         self._changed[:] = 0
 
     def check(self, delta: FilterDelta) -> None:
-        """Validate a delta, raising the errors that apply() documents."""
+        """Validate counts exported by another admission filter. Raises the same errors as apply()."""
         n = delta.lines.size
         if delta.lines.dtype != np.uint32 or delta.lines.shape != (n,):
             raise ShapeError(
@@ -302,11 +303,10 @@ class AdmissionFilter:
 
     @property
     def _periods(self) -> I64:
-        """A view of the counting period in which each cache line of the sketch was last written."""
+        """A view of the time period in which each 64-byte line of the count sketch was last written."""
         return self._cells.view(np.int64)[:: sketch.LINE_BYTES // _HEADER_BYTES]
 
     def _changed_lines(self) -> I64:
-        """Return the indexes of the sketch's changed cache lines in ascending order."""
         words = np.flatnonzero(self._changed)
         octets = self._changed[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
         which, bit = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
@@ -357,7 +357,7 @@ def _aligned_zeros(size_bytes: int) -> U8:
 
 
 def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
-    """Build the slot_policy and policies arrays for ps.kernels.admit."""
+    """Encode each feature slot's admission policy as the two arrays that ps.kernels.admit reads."""
     slot_policy = np.zeros(_SLOTS, dtype=np.uint8)
     known: dict[tuple[int, float], int] = {(admit.ADMIT_ALL, 0.0): 0}
     for slot, policy in slots.items():

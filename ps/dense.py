@@ -37,9 +37,9 @@ Parts = tuple[tuple[str, int], ...]
 class DenseSpec:
     """The shape, optimizer and initialization of a dense variable.
 
-    init_scale: Initialize uniformly in (-init_scale, init_scale), by seed, name and position. None means
-        zeros.
-    parts: The named parts of each axis. None marks an undivided axis, and () means that no axis is divided.
+    init_scale: Initial weights are uniform in (-init_scale, init_scale), or zeros if None. They depend only
+        on the seed, the variable's name and the element's index.
+    parts: The named segments of each axis, or None for an axis without any. () means no axis has segments.
     initial: Explicit initial weights, float32[shape]. A row-wise optimizer treats the variable as one row.
     held: The slice on this shard, or None for all. The other fields always describe the whole variable.
     """
@@ -81,8 +81,8 @@ class DenseSpec:
 class _OpenStep:
     """A dense variable's latest optimizer step, to which the gradients of concurrent pushes can be added.
 
-    version, before: The shard's version and the variable's weights and optimizer state before the step.
-    total: The weighted sum of the step's gradients.
+    `version` is the shard's push count before the step, and `before` the weights and optimizer state at that
+    time. `total` is the weighted sum of the step's gradients.
     """
 
     version: int
@@ -131,9 +131,9 @@ class _Variable:
         return self.words[self.spec.size :]
 
     def joined(self, grad: F32, origin: Origin, version: int) -> F32:
-        """Return a push's gradient, averaged with the gradients of concurrent pushes (ADR 0070).
+        """Return a worker's gradient, averaged with gradients that others computed concurrently (ADR 0070).
 
-        If the push's weights were pulled before the latest optimizer step, that step is undone first.
+        If the worker read its weights before the latest optimizer step, that step is undone first.
         """
         step, weighted = self.step, grad * np.float32(origin.weight)
         if step is None or origin.versions[0] > step.version:
@@ -201,7 +201,7 @@ class DenseStore:
     ) -> None:
         """Update variables with gradients that have passed check().
 
-        origin: The weight version at which stale gradients were computed. version: The shard's push count.
+        `origin` identifies the weights that stale gradients were computed at. `version` counts pushes so far.
         """
         for name, grad in grads.items():
             variable = self._variables[name]
@@ -242,7 +242,7 @@ class DenseStore:
             variable.moved = True
 
     def export(self) -> dict[str, DenseDelta]:
-        """Return copies of all variables with their optimizer state, and keep the change marks."""
+        """Return copies of all variables and their optimizer state, without resetting change tracking."""
         return {name: variable.delta() for name, variable in self._variables.items()}
 
     def restore(self, deltas: Mapping[str, DenseDelta]) -> None:

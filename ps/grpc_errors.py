@@ -73,7 +73,7 @@ def facts_of(error: PsError) -> tuple[str, bytes]:
 
 
 def error_of(kind: str, message: str, facts: bytes | None) -> PsError:
-    """Rebuild the exception of an error response. Without details, use a base class that needs none."""
+    """Rebuild a server's exception. If its attributes are missing, use its nearest plain base class."""
     found = KINDS.get(kind, PsError)
     if facts is not None:
         try:

@@ -65,12 +65,12 @@ class Shard:
 
     @property
     def cursor(self) -> Cursor:
-        """The number and generation of the last sync epoch that the shard finished or applied."""
+        """The shard's latest model version, with the leadership number (fencing token) that created it."""
         return self._progress.cursor
 
     @property
     def trained(self) -> Trained:
-        """The number of records applied and the event clock. Other threads may read this during a push."""
+        """The number of records trained on and the latest event time. Safe to read during a push."""
         return Trained(self._progress.records, self._progress.event_ts_us)
 
     def table(self, name: str) -> Table:
@@ -88,7 +88,7 @@ class Shard:
         return self._dense.values()
 
     def positions(self) -> Positions:
-        """Return the first unapplied offset of each partition."""
+        """Return the offset of the first record not yet trained on, for each stream partition."""
         return dict(self._progress.positions)
 
     def owners(self) -> dict[str, int]:
@@ -136,7 +136,7 @@ class Shard:
         """Do nothing, because an in-process shard has no connection to close."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Train on examples one at a time as one push, and return each prediction before its update.
+        """Train on a batch one example at a time, and return each example's prediction before its update.
 
         Returns float32[n], or None if the batch was already applied. Raises the errors of push(), or
         SpecError if the table does not support per-example training (ps.example_push).
@@ -175,7 +175,7 @@ class Shard:
         return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
 
     def _is_repeat(self, push: Push | ExamplePush) -> bool:
-        """Return whether a batch was already applied. If so, count it and record its sender as the owner."""
+        """Return whether a batch was already applied. If so, count it and store its fencing token."""
         if not self._progress.is_applied(push.spans, push.generation):
             return False
         self._progress.owners.update((span.partition, push.generation) for span in push.spans)
@@ -190,25 +190,26 @@ class Shard:
         self.expire(self._progress.now_s(push.event_ts_us), budget_rows)
 
     def expire(self, now_s: int, budget_rows: int) -> dict[str, int]:
-        """Scan up to budget_rows rows of each table for expiry, and return the number removed by table."""
+        """Remove expired rows, scanning at most budget_rows per table. Return the counts by table."""
         return {
             name: table.expire(now_s=now_s, budget_rows=budget_rows)
             for name, table in self._tables.items()
         }
 
     def count_overdue(self, now_s: int) -> dict[str, int]:
-        """Return the number of rows that a full expiry scan would remove, by table."""
+        """Return the number of expired rows that have not been removed yet, by table."""
         return {name: table.count_overdue(now_s=now_s) for name, table in self._tables.items()}
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Reject future pushes from replaced workers. `owners` maps each partition to its owner's generation.
+        """Reject future gradient pushes from workers that have been replaced.
 
-        Generations never decrease. They are replicated, so a shard's successor rejects the same pushes.
+        `owners` maps each stream partition to the fencing token of the worker that now reads it. Tokens never
+        decrease, and they are replicated, so a standby that takes over rejects the same pushes.
         """
         self._progress.fence(owners)
 
     def seal(self, sealed_us: int, epoch: int | None = None) -> Block:
-        """End the current sync epoch and return its changes as a block. See begin_seal()."""
+        """Create a model version, and return the changes since the previous one. See begin_seal()."""
         self.begin_seal(sealed_us, epoch)
         block = None
         while block is None:
@@ -216,15 +217,16 @@ class Shard:
         return block
 
     def begin_seal(self, sealed_us: int, epoch: int | None = None) -> None:
-        """End the current sync epoch. Call gather() next to collect its changes while training continues.
+        """Create a model version. Call gather() next to collect its changed rows while training continues.
 
-        epoch: Its number, by default the next one. Numbers may be skipped, but must increase (SpecError).
-        Raises SealInProgressError if the previous epoch is still being gathered.
+        epoch: The version number, by default the next one. It may skip numbers, but must increase
+            (SpecError).
+        Raises SealInProgressError if the previous version is still being gathered.
         """
         if self._sealing is not None:
             raise SealInProgressError(
-                f"shard {self.spec.shard}: epoch {self._sealing.epoch} is still being gathered; "
-                "call gather() until it returns its block"
+                f"shard {self.spec.shard}: model version {self._sealing.epoch} is still being gathered; "
+                "call gather() until it returns the changes"
             )
         progress = self._progress
         after = progress.begin_epoch(epoch)
@@ -240,14 +242,14 @@ class Shard:
         progress.follows = progress.ingest_us = None
 
     def gather(self, budget_rows: int) -> Block | None:
-        """Copy up to budget_rows changed rows of the sync epoch that begin_seal() ended.
+        """Copy up to budget_rows of the changed rows of the model version that begin_seal() created.
 
-        Returns the block of changes once it is complete, or else None. Raises SealInProgressError without
-        begin_seal().
+        Returns the model update once it is complete, or else None. Raises SealInProgressError unless
+        begin_seal() was called first.
         """
         if self._sealing is None:
             raise SealInProgressError(
-                f"shard {self.spec.shard}: no epoch is being sealed; call begin_seal() first"
+                f"shard {self.spec.shard}: no model version is being sealed; call begin_seal() first"
             )
         tables = sorted(self._tables.items())
         for _, table in tables:
@@ -260,13 +262,13 @@ class Shard:
 
     @property
     def is_sealing(self) -> bool:
-        """Whether a sync epoch has ended but gather() has not yet returned its block of changes."""
+        """Whether begin_seal() has created a model version whose changes gather() has not yet returned."""
         return self._sealing is not None
 
     def export(self, sealed_us: int) -> Block:
-        """Return a full snapshot of the shard, labeled with the number of the last finished sync epoch.
+        """Return a full snapshot of the shard, labeled with its latest finished model version.
 
-        Call this right after seal(), or newer updates appear both in the snapshot and in the next block.
+        Call this right after seal(), or newer changes appear both in the snapshot and in the next update.
         Expired rows that are not yet freed are included, because a rollback can revive them.
         """
         return self._export(sealed_us, with_overdue=True)
@@ -295,7 +297,7 @@ class Shard:
         )
 
     def current_header(self) -> Block:
-        """Return a block header for the shard's current progress, without any parameters."""
+        """Return a model update that has the shard's current version and offsets, but no parameters."""
         return new_header(self.spec, self._progress, self._tables, sealed_us=0, base=False)
 
     def reserve(self, rows: Mapping[str, int]) -> None:
@@ -312,26 +314,25 @@ class Shard:
             self.table(name).commit_memory(n)
 
     def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
-        """Load rows from a base snapshot or a later block of a checkpoint. Finish with adopt().
+        """Load rows from a checkpoint's base snapshot or from one of its updates. Finish with adopt().
 
-        fresh: Whether all fids are unique and new to the table.
+        fresh: Whether all feature IDs are unique and new to the table.
         Raises UnknownTableError, ShapeError or TableFullError, and then loads no rows.
         """
         self.table(table).load(rows, fresh=fresh)
 
     def adopt(self, head: Block) -> None:
-        """Finish a restore by loading a block's dense variables, admission filters, counters and stream
-        offsets.
+        """Finish a restore: load dense variables, admission filters, counters and stream offsets from `head`.
 
-        State that the block omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and
-        then leaves the shard unchanged.
+        State that `head` omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and then
+        leaves the shard unchanged.
         """
         check_origin(self.spec, head)
         self._check_fits(head)
         apply_header(head, self._progress, self._tables, self._dense)
 
     def apply(self, block: Block) -> bool:
-        """Apply a block of changes from the shard's leader. Return False if it was already applied.
+        """Apply a model update from the shard's leader. Return False if it was already applied.
 
         A full snapshot initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
         UnknownTableError or ShapeError, and then leaves the shard unchanged.
@@ -348,7 +349,6 @@ class Shard:
         return True
 
     def _check_fits(self, block: Block) -> None:
-        """Raise ShapeError or UnknownTableError if apply_header() cannot apply the block."""
         self._dense.check_restore(block.dense)
         for name in (*block.filters, *block.counters):
             self.table(name)
@@ -356,31 +356,30 @@ class Shard:
     def promote(
         self, generation: int, *, epoch: int | None = None, follows: Cursor | None = None
     ) -> None:
-        """Switch this shard from replicating to training, under a new generation (fencing token).
+        """Switch this shard from replicating to training. `generation` is its new fencing token.
 
-        epoch: The sync epoch after which numbering continues, by default the shard's current one.
-        follows: The cursor that the shard's first block of changes builds on, by default its current cursor.
-        Raises SpecError if the generation does not increase, or if the epoch decreases.
+        epoch: The model version after which numbering continues, by default the shard's current one.
+        follows: The version that the shard's first published update builds on, by default its current one.
+        Raises SpecError if `generation` does not increase, or if `epoch` decreases.
         """
         at = self.cursor
         if generation <= at.generation and at.epoch > 0:
             raise SpecError(
-                f"shard {self.spec.shard} replicates generation {at.generation} and cannot be promoted "
-                f"to generation {generation}; use a higher generation"
+                f"shard {self.spec.shard} cannot be promoted to generation {generation}, because this "
+                f"fencing token must exceed that of the leader it replicates, {at.generation}; use a "
+                "higher generation"
             )
         if epoch is not None and epoch < at.epoch:
             raise SpecError(
-                f"shard {self.spec.shard} is at epoch {at.epoch} and cannot continue from the earlier "
-                f"epoch {epoch}"
+                f"shard {self.spec.shard} is at model version {at.epoch} and cannot continue from the "
+                f"earlier version {epoch}"
             )
         self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
 
     def mark_changed(self, fids: Mapping[str, U64], *, present: Shard | None = None) -> None:
-        """Include these feature IDs, all dense variables and the admission filters in the next block of
-        changes.
+        """Include these feature IDs, all dense variables and the admission filters in the next model update.
 
         Rollbacks use this. IDs without a row are sent as removals. Raises UnknownTableError.
-
         present: The shard that replicas currently mirror. Only filter counts that differ from it are sent.
         """
         for name in fids:
@@ -406,7 +405,7 @@ class Shard:
         )
 
     def digest(self) -> str:
-        """Return a hash of the parameters, admission filters, stream offsets and event clock.
+        """Return a hash of the parameters, admission filters, stream offsets and latest event time.
 
         The hash ignores memory layout and expired rows. Shards with equal hashes train identically, except
         for eviction.
@@ -415,5 +414,5 @@ class Shard:
         return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))
 
     def _salt(self) -> int:
-        """Return a random salt derived from the stream position, so that a replay makes the same draws."""
+        """Return a random seed derived from the stream offsets, so that a replay makes the same draws."""
         return xxhash.xxh3_64_intdigest(str(self._progress.records).encode())

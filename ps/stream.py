@@ -43,14 +43,12 @@ def title_of(partition: str) -> str:
 
 
 def staged_name(stage: Stage, until_us: int, partition: str) -> str:
-    """Prefix a partition's name with its stage ("history" or "live") and the event time at which history
-    ends.
-    """
+    """Return "STAGE@UNTIL/PARTITION", where UNTIL is the event time at which historical data ends."""
     return f"{stage}@{until_us}/{partition}"
 
 
 def stage_of(partition: str) -> tuple[Stage, int, str] | None:
-    """Split a partition name into its stage, the end time of history and its plain name, or return None."""
+    """Split a partition name into ("history" or "live", end time of history, plain name), or return None."""
     found = _STAGED.match(partition)
     return (
         None
@@ -60,7 +58,7 @@ def stage_of(partition: str) -> tuple[Stage, int, str] | None:
 
 
 def stage_at(positions: Mapping[str, int]) -> Stage | None:
-    """Return whether these stream offsets are in the "history" or the "live" stage, or None if in neither."""
+    """Return "history" or "live" for the data that these offsets refer to, or None without stages."""
     if _STAGED.match(next(iter(positions), "")) is None:
         return None
     return "live" if any(name.startswith("live@") for name in positions) else "history"
@@ -71,7 +69,7 @@ Spans = tuple[Span, ...]
 
 
 def oldest(each: Iterable[Mapping[str, int]]) -> Positions:
-    """Return each partition's lowest offset among several positions. A missing partition counts as 0."""
+    """Return each stream partition's lowest offset in several offset maps. A missing one counts as 0."""
     known = list(each)
     names = sorted({partition for positions in known for partition in positions})
     return {name: min(positions.get(name, 0) for positions in known) for name in names}

@@ -27,7 +27,7 @@ class WorkerHello:
 
 
 class WorkerActor:
-    """The actor that runs a worker loop. It needs several threads, because stay() blocks one of them."""
+    """The Ray actor that runs a worker's training loop. It needs several threads, because stay() blocks."""
 
     def __init__(self, make_loop: Callable[[], WorkerLoop]) -> None:
         """Create the worker loop by calling `make_loop`, a picklable factory, in the actor's process."""

@@ -1,4 +1,4 @@
-"""The thread that sends a worker's heartbeats and stores the desired state from the responses."""
+"""The thread that sends a worker's heartbeats and receives the coordinator's instructions in response."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class WorkerIdentity:
 class HeartbeatThread:
     """A thread that sends a heartbeat every `beat_s` seconds, and immediately after important changes.
 
-    If the coordinator is unreachable, the last desired state stays in effect. A new desired state resets the
-    phases "finished" and "held" to "waiting" until the worker complies. The training thread uses this object
-    as a context manager and calls its methods.
+    If the coordinator is unreachable, its last instructions stay in effect. New instructions change a
+    reported phase of "finished" or "held" (paused) to "waiting" until the worker follows them. The training
+    thread uses this object as a context manager and calls its methods.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class HeartbeatThread:
         unread: Callable[[], str | None] = lambda: None,
         on_routing: Callable[[RoutingTable], None] = lambda _: None,
     ) -> None:
-        """`unread` returns why the source is unreadable, or None. `on_routing` runs after each response."""
+        """Set up heartbeats. `unread()` returns the source's read error; `on_routing` gets routing tables."""
         self._idle = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
         )
@@ -89,7 +89,7 @@ class HeartbeatThread:
 
     @property
     def desired(self) -> DesiredWorkerState | None:
-        """The latest desired state, or None before the first response.
+        """The coordinator's latest instructions for this worker, or None before the first heartbeat response.
 
         Takes no lock, because it is read between batches. Raises any heartbeat error other than JobBusyError.
         """
@@ -99,18 +99,18 @@ class HeartbeatThread:
 
     @property
     def received(self) -> int:
-        """The number of desired-state changes received, for use with wait_for_desired_state()."""
+        """How often the coordinator's instructions have changed. Pass it to wait_for_desired_state()."""
         return self._received
 
     def wait_for_desired_state(self, seen: int, timeout_s: float) -> bool:
-        """Wait until more than `seen` desired states have arrived. Return False on timeout."""
+        """Wait until the coordinator's instructions have changed over `seen` times. False on timeout."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: self._received > seen or self._failure is not None, timeout_s
             )
 
     def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
-        """Switch the heartbeats to a new partition assignment, starting from the metrics in `state`."""
+        """Report a new set of assigned partitions in heartbeats, starting from the metrics in `state`."""
         with self._changed:
             self._state = replace(
                 self._idle,
@@ -131,9 +131,9 @@ class HeartbeatThread:
         suspects: Sequence[int] = (),
         error: Exception | None = None,
     ) -> None:
-        """Set the worker's phase, and send a heartbeat immediately if the status changed.
+        """Set what the worker reports it is doing, and send a heartbeat immediately if that changed.
 
-        seen: The value of `received` that the caller acted on. If it has changed since, the call is ignored.
+        seen: The caller's last reading of `received`. The call is ignored if newer instructions have arrived.
         """
         with self._changed:
             if seen != self._received:
@@ -152,7 +152,7 @@ class HeartbeatThread:
                 self._changed.notify_all()
 
     def resume(self, desired: DesiredWorkerState) -> None:
-        """Set the phase to "learning", unless a desired state newer than `desired` has arrived."""
+        """Report that the worker is training again, unless `desired` is no longer the latest instruction."""
         with self._changed:
             if desired is self._desired and self._state.phase == "waiting":
                 self._state = replace(self._state, phase="learning", suspects=())
@@ -160,26 +160,26 @@ class HeartbeatThread:
                 self._changed.notify_all()
 
     def count(self, examples: int, event_ts_us: int) -> None:
-        """Set the number of examples trained on under this assignment, and their latest event time."""
+        """Set the number of examples trained on from the assigned partitions, and their latest event time."""
         with self._changed:
             self._state = replace(self._state, examples=examples, event_ts_us=event_ts_us)
 
     def keep(
         self, state: WorkerState, counted: Positions, observed: Observed | None = None
     ) -> None:
-        """Set the metrics, stream offsets and guard data for later heartbeats. Do not mutate them afterwards."""
+        """Set the metrics, offsets and data statistics that heartbeats report. Do not mutate them later."""
         with self._changed:
             self._state = replace(self._state, state=state, counted=counted, observed=observed)
 
     def respond(self, state_request: int) -> None:
-        """Tell the coordinator that the reported worker state answers its checkpoint request `state_request`."""
+        """Report that the worker state is up to date for the coordinator's checkpoint request number."""
         with self._changed:
             self._state = replace(self._state, responded=state_request)
             self._is_urgent = True
             self._changed.notify_all()
 
     def nudge(self) -> None:
-        """Send a heartbeat now to fetch the new desired state. Thread-safe, even before the thread starts."""
+        """Send a heartbeat now to fetch the coordinator's instructions. Thread-safe, even before start."""
         with self._changed:
             self._is_urgent = True
             self._changed.notify_all()

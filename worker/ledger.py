@@ -1,4 +1,4 @@
-"""The ledger, which records the outcome of every stream record exactly once."""
+"""A worker's bookkeeping, which counts each record exactly once as trained on, rejected or skipped."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ _SCORED_TOGETHER = 8_192
 
 
 class Ledger:
-    """A worker's running totals: metrics, quarantine counts and stream offsets. Not thread-safe.
+    """A worker's running totals: metrics, counts of rejected records and stream offsets. Not thread-safe.
 
     validating: Whether predictions count in the metrics, which they do only in the first pass.
-    positions: The recorded offset by partition. Records replayed for a lagging shard are not recounted.
+    positions: The offset counted so far in each partition. Replayed records are not counted again.
     late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
-    retimed, repeated: The number of examples with a corrected event time, and of dropped duplicates.
+    `retimed` counts examples whose event time was corrected, and `repeated` counts dropped duplicates.
     Other objects may read `metrics` and `quarantine` between batches.
     """
 
@@ -97,7 +97,7 @@ class Ledger:
         return self._account(prepared, learned, self.groups_of(prepared.records))
 
     def state(self) -> WorkerState:
-        """Return a copy of the state as of the last recorded batch."""
+        """Return a copy of the worker's offsets and metrics as of the last recorded batch."""
         return WorkerState(
             metrics=self.metrics.to_dict(),
             quarantine=self.quarantine.state,
@@ -225,7 +225,7 @@ class Ledger:
             )
 
     def _compare(self, batch: Batch, labels: F32, live: F32) -> None:
-        """Compare with the frozen model on a sample of the batch, if there is a frozen model."""
+        """Score a sample of the batch with the frozen comparison model too, if there is one."""
         found = None if self._frozen is None else self._frozen.ask(batch)
         if found is not None:
             rows, frozen = found
@@ -238,7 +238,6 @@ class Ledger:
             )
 
     def _judge(self, prepared: Prepared, learned: BatchResult) -> None:
-        """Count a batch's unusable records. Records deleted from the source do not count as unusable."""
         records = prepared.records
         rejected = [one for one in records.rejected if one.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)
@@ -246,7 +245,6 @@ class Ledger:
         self._usability.record(count, rejected, learned.dropped)
 
     def _record_times(self, event_ts_us: I64) -> None:
-        """Update the latest event time seen, and count late examples in the first pass."""
         if not len(event_ts_us):
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)
@@ -255,7 +253,7 @@ class Ledger:
         self.event_ts_us = int(clock[-1])
 
     def _move_to(self, spans: Spans, skipped: int) -> bool:
-        """Advance the positions past a batch. Return False if the batch was already recorded."""
+        """Advance the stream offsets past a batch. Return False if the batch was already recorded."""
         moved = {
             span.partition: span.end
             for span in spans

@@ -1,4 +1,4 @@
-"""The quarantine, which counts unusable records and writes them to a dead-letter file."""
+"""Count the records that cannot be trained on, and write them to a dead-letter file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OTHER_REASONS = "(other reasons)"
 
 
 class _Marks(NamedTuple):
-    """The offsets, by partition, up to which the file has lines for records and for batches."""
+    """The offsets, by partition, up to which the dead-letter file lists rejected records and batches."""
 
     records: dict[str, int]
     batches: dict[str, int]
@@ -41,9 +41,10 @@ class _Line(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class QuarantineState:
-    """The quarantine's counts up to a stream position.
+    """The counts of rejected records and dropped batches, up to some point in the stream.
 
-    counted_upto, dropped_upto: By partition, the end of the last rejected record and the last dropped batch.
+    Per partition, `counted_upto` is the offset after the last rejected record, and `dropped_upto` the offset
+    after the last dropped batch.
     """
 
     records: int = 0

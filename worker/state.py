@@ -31,11 +31,11 @@ _LEVEL = 1
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """A worker's positions and metrics as of its last batch. Another thread may safely encode it.
+    """A worker's stream offsets and metrics as of its last batch. Another thread may safely encode it.
 
-    positions, examples: How far each partition is counted, and the examples trained on, without replays.
-    positions_skipped: The number of records in skipped ranges.
-    metrics: The result of ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
+    `positions` holds the offset reached in each partition. `examples` counts examples trained on, without
+    replays, and `positions_skipped` the records in skipped ranges. `metrics` is the result of
+    ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
     """
 
     metrics: Mapping[str, Any]

@@ -56,7 +56,7 @@ class Certificates:
         return self._cert, self._key
 
     def current(self) -> ssl.SSLContext:
-        """Return the context for the next connection."""
+        """Return the TLS context for a new connection, reloading the certificate if its files changed."""
         with (
             self._reading,
             suppress(OSError, ValueError),

@@ -49,7 +49,7 @@ class UnfinishedCalls:
             return self._began.pop(call, None) is not None
 
     def look(self) -> None:
-        """Exclude calls with slow requests from the concurrency limits, and cancel those that have timed out."""
+        """Stop counting slowly arriving requests toward concurrency limits, and cancel timed-out ones."""
         now_s = self._clock.monotonic_s()
         slow: list[ScheduledCall] = []
         overdue: list[CancelableCall] = []

@@ -35,10 +35,10 @@ _NAME = "event_engine"
 
 
 class StreamLimits:
-    """The adaptive stream limits of all of a server's connections. Thread-safe."""
+    """The adaptive limits on concurrent calls (HTTP/2 streams) of a server's connections. Thread-safe."""
 
     def __init__(self, streams: int, clock: Clock) -> None:
-        """Start every connection at `streams`, the server's grpc.max_concurrent_streams."""
+        """Start each connection's limit at `streams`, the server's grpc.max_concurrent_streams."""
         self._most_each = max(0, streams - LEAST)
         self._lock = threading.Lock()
         self._clock = clock
@@ -49,18 +49,18 @@ class StreamLimits:
 
     @property
     def may_narrow(self) -> bool:
-        """Whether narrow() may keep another rejected call to lower a connection's stream limit."""
+        """Whether narrow() may be called again, given the cap on retained rejected calls."""
         return self._left > 0
 
     @property
     def are_narrow(self) -> bool:
-        """Whether any connection's stream limit is currently reduced."""
+        """Whether any connection's limit on concurrent calls is currently reduced."""
         return bool(self._kept)
 
     def narrow(self, call: object, peer: str) -> None:
-        """Retain a rejected call, which reduces its connection's stream limit by one.
+        """Keep a reference to a rejected call, so that gRPC allows its connection one less concurrent call.
 
-        peer: Empty if the call ended before it was accepted. It is then retained until the queue is empty.
+        peer: Empty if the call ended before it was accepted. Such a call is kept until no request is queued.
         """
         now_s = self._clock.monotonic_s() if peer else math.inf
         with self._lock:
@@ -71,7 +71,7 @@ class StreamLimits:
                 kept.append(call)
 
     def responded(self, peer: str, *, widen: bool) -> None:
-        """Record a response to a peer and, if `widen` is set, give its connection one more stream."""
+        """Record a response to a client. If `widen` is set, allow the client one more concurrent call."""
         now_s = self._clock.monotonic_s()
         with self._lock:
             if kept := self._kept.get(peer):
@@ -81,7 +81,7 @@ class StreamLimits:
                     self._left += 1
 
     def look(self) -> None:
-        """Restore the stream limits of inactive connections by releasing the rejected calls kept for them."""
+        """Restore the concurrent-call limit of connections that have become inactive."""
         gone_s = self._clock.monotonic_s() - GONE_S
         with self._lock:
             for peer in [peer for peer, heard_s in self._heard_s.items() if heard_s < gone_s]:
@@ -89,7 +89,7 @@ class StreamLimits:
                 self._left += len(self._kept.pop(peer))
 
     def widen(self) -> None:
-        """Raise each connection's stream limit by one step. Call this when the queue is empty.
+        """Raise each connection's limit on concurrent calls by one step. Call this when no request is queued.
 
         Limits rise gradually, because the queue also looks empty if calls arrive faster than gRPC accepts
         them.

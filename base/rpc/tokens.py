@@ -206,6 +206,6 @@ def token_source(token: str | Path) -> TokenSource:
 
 
 def first_of(sources: Sequence[TokenSource]) -> str | Path | None:
-    """Return the token for a job's own processes to use, preferring one without a rate limit."""
+    """Return the token with which a job calls its own services, preferring one with no rate limit."""
     chosen = min(sources, key=lambda one: one.calls_per_s is not None, default=None)
     return None if chosen is None else chosen.file or chosen.text

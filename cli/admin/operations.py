@@ -137,7 +137,8 @@ def _epoch_of(job: AdminClient, which: str) -> int:
     }
     if which not in epochs:
         raise SpecError(
-            f"there is no snapshot {which!r}; give an epoch, or one of: {', '.join(epochs) or 'none'}"
+            f"there is no snapshot {which!r}; give a model version, or one of: "
+            f"{', '.join(epochs) or 'none'}"
         )
     return epochs[which]
 

@@ -47,9 +47,9 @@ _POLL_S = 0.1
 
 @dataclass(slots=True)
 class _Saved:
-    """The change blocks that the shard leaders saved for one checkpoint, by shard.
+    """The model updates that the shard leaders saved for one checkpoint, by shard.
 
-    If `is_cut`, workers were paused between batches for it, and `counted` is their state at that point.
+    If `is_cut` is True, the workers were paused for the checkpoint, and `counted` is their state at the time.
     """
 
     at: int
@@ -66,8 +66,7 @@ class Checkpoints:
     """Creates model versions and commits checkpoints, on schedule or on request. Thread-safe.
 
     suspect: Called with a shard whose leader failed a request.
-    restore: Called with a shard that must be restored, because its changes do not follow on from the stored
-        ones.
+    restore: Called with a shard that must be restored, because its updates do not continue the saved ones.
     """
 
     def __init__(
@@ -95,7 +94,7 @@ class Checkpoints:
 
     @contextmanager
     def alone(self, requested: WaitReporter = NO_REPORTER) -> Iterator[None]:
-        """Hold the checkpoint lock, waiting for a checkpoint in flight. Raises OperationCancelledError."""
+        """Wait for any running checkpoint, then block new ones. Raises OperationCancelledError."""
         while not self._committing.acquire(timeout=_POLL_S):
             requested.waits_for("the current checkpoint to be saved")
         try:
@@ -105,7 +104,7 @@ class Checkpoints:
             self._committing.release()
 
     def seal(self, deadline_s: float = _SEAL_S) -> int:
-        """End the current sync epoch on every shard that has a leader, and return the new model version.
+        """Create a model version on every shard that has a leader, and return its number.
 
         Shards that do not respond in time are skipped. Training continues meanwhile.
         """
@@ -121,14 +120,15 @@ class Checkpoints:
     ) -> Manifest | None:
         """Commit a checkpoint of the updates since the last checkpoint.
 
-        1. End the sync epoch on all shards, between two batches if the workers pause for checkpoints.
+        1. Create a model version on all shards, between two batches if the workers pause for checkpoints.
         2. Have all shard leaders write their unsaved changes in parallel.
         3. If the workers did not pause, wait briefly for their metrics.
-        4. Commit under the store's lease. A crash or cancellation before this leaves only unreferenced files.
+        4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
 
-        A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if
-        `whole`. Returns None if nothing changed, or if `is_wanted` is false after step 3. Raises FencedError,
-        StaleTermError, StoreError, OperationCancelledError and, if `whole`, the shard servers' errors.
+        A shard without a responsive leader keeps its stored state, or raises ShardUnavailableError if `whole`
+        is set. Returns None if nothing changed, or if `is_wanted()` is false after step 3. Raises
+        FencedError, StaleTermError, StoreError, OperationCancelledError and, if `whole` is set, the shard
+        servers' errors.
         """
         with self.alone(requested), self._store.attempt():
             saved = self._saved(whole=whole, requested=requested)
@@ -149,7 +149,7 @@ class Checkpoints:
     ) -> Manifest:
         """Commit a checkpoint of all shards, even if nothing changed. See commit().
 
-        `worker` and `skips` override the encoded worker state and the skip ranges.
+        If given, `worker` replaces the serialized worker state, and `skips` the offset ranges to skip.
         """
         with self.alone(requested):
             saved, job = self._saved(whole=True, requested=requested), self._job
@@ -186,11 +186,11 @@ class Checkpoints:
         return saved
 
     def _alone_sealing(self) -> AbstractContextManager[object]:
-        """Return a lock that lets only one thread end a sync epoch, if workers pause for checkpoints."""
+        """Return a lock that serializes model version creation, or a no-op if workers never pause."""
         return self._sealing if self._job.fleet.stops_at_checkpoints else nullcontext()
 
     def _cut_between_batches(self, epoch: int) -> tuple[bool, WorkerState | None]:
-        """End a sync epoch on all shards while the workers are paused between batches.
+        """Create a model version on all shards while the workers are paused between batches.
 
         Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
         """
@@ -257,12 +257,11 @@ class Checkpoints:
         whole: bool = False,
         requested: WaitReporter = NO_REPORTER,
     ) -> _Saved:
-        """Finalize the changes of a sync epoch on every shard that has a leader."""
         job, now_us = self._job, self._job.clock.now_us()
         led = job.leaders.all()
         self.seals, self.sealed_s = self.seals + 1, job.clock.monotonic_s()
         if whole and len(led) < job.shards:
-            raise ShardUnavailableError("a shard", "it is being replaced")
+            raise ShardUnavailableError("a shard", "its leader is being replaced")
         answers = job.fanout.each(
             what,
             led,
@@ -296,7 +295,7 @@ class Checkpoints:
         self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
 
     def _drop_replaced(self, saved: _Saved, *, whole: bool) -> None:
-        """Discard changes saved by shard leaders that have since been replaced. A new leader cannot build on
+        """Discard changes saved by shard leaders that were since replaced, as a new leader cannot build on
         them.
 
         If a leader is replaced while the manifest is written, the new leader is restored from the store.
@@ -304,7 +303,7 @@ class Checkpoints:
         for shard in list(saved.blocks):
             if self._job.leaders.of(shard) is not saved.led[shard]:
                 if whole:
-                    raise ShardUnavailableError(f"shard {shard}", "it is being replaced")
+                    raise ShardUnavailableError(f"shard {shard}", "its leader is being replaced")
                 del saved.blocks[shard]
 
     def _handle(self, errors: Mapping[int, PsError]) -> None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class EpochSequence:
-    """A counter of sync epochs (model versions), shared by all shards. Numbers are never reused. Thread-safe."""
+    """A counter that issues model version numbers to all shards and never reuses one. Thread-safe."""
 
     def __init__(self, newest: int = 0) -> None:
         self._changing = threading.Lock()
@@ -54,14 +54,14 @@ class Barrier:
     """
 
     def __init__(self, first: int = 0) -> None:
-        """Create the barrier. `first` must exceed every pause number that an earlier coordinator used."""
+        """Set up pause requests. `first` must exceed the ID of every pause of an earlier coordinator."""
         self._changing = threading.Lock()
         self._number = first
         self._wanted = 0
 
     @property
     def number(self) -> int | None:
-        """The barrier number to send to workers, or None if they may train."""
+        """The ID of the current request for workers to pause, or None if they may train."""
         with self._changing:
             return self._number if self._wanted else None
 
@@ -131,9 +131,9 @@ class ShardLayout:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorContext:
-    """The parts of a coordinator, wired together once. Each part owns its mutable state.
+    """The components of a coordinator, wired together once. Each component owns its mutable state.
 
-    saving: A fanout for writes to the store, whose threads yield to training.
+    saving: Runs checkpoint writes on all shards in parallel, in threads that give way to training.
     """
 
     plan: Plan
@@ -163,7 +163,7 @@ class CoordinatorContext:
         return len(self.layout.specs)
 
     def record(self, status: ShardServerStatus) -> None:
-        """Mark the sync epoch and the partition names that a shard server reports as already used."""
+        """Record a shard server's model version and partition names, so that they are never reused."""
         if status.cursor is not None:
             self.epochs.record(status.cursor.epoch)
         self.ownership.record_positions(status.positions)

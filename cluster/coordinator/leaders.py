@@ -23,7 +23,7 @@ class InstanceProcess:
 
     @property
     def is_up(self) -> bool:
-        """Whether the recorded process is still the one running in the shard instance."""
+        """Whether this shard server process is still running and has not been restarted."""
         return self.instance.process == self.process
 
 
@@ -43,7 +43,7 @@ class ShardLeader:
 
     @property
     def is_up(self) -> bool:
-        """Whether the leader's process is still the one running in its shard instance."""
+        """Whether the process that was made shard leader is still running and has not been restarted."""
         return self.instance.process == self.process
 
 

@@ -67,8 +67,8 @@ class Problem:
 class GuardStatus:
     """The state of the anomaly guard: learning its baseline, watching the data, or blocking model updates.
 
-    While updates are blocked, replicas serve checkpoint `epoch` (0: their current weights). `since_us` is
-    wall time.
+    While updates are blocked, replicas serve the checkpoint of model version `epoch`, or keep their current
+    weights if `epoch` is 0. `since_us` is wall-clock time.
     """
 
     state: Literal["learning", "watching", "holding"]
@@ -95,10 +95,11 @@ class JobStatus:
     """A summary of a running job.
 
     state: training, paused, rolling back, resharding, failing over, finished (end of stream), stopped,
-        failed, or CATCHING_UP with its progress. An operation that only waits does not change it.
-    paused: What an operator has paused. operations: The operator commands in flight.
+        failed, or CATCHING_UP with its progress. An operator command that is still waiting does not affect
+        it.
+    paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
-    models: The served models, with the live one first. problems: Worst first, and causes before effects.
+    `models` lists the live model first. `problems` lists the worst first, and causes before their effects.
     """
 
     job: str
@@ -166,10 +167,10 @@ class PruneReport:
 class RollbackReport:
     """The effect of a rollback, or its expected effect in a dry run.
 
-    from_epoch, to_epoch: The epoch before, and the target. epoch, generation: Where the job continues.
-    rows_changed, rows_removed: The difference that is published to replicas.
-    positions: Where reading resumes. skips: The ranges skipped from now on.
-    learned_again: The ranges that are no longer skipped. seconds: How long training was paused.
+    The model goes from version `from_epoch` back to the weights of version `to_epoch`, and continues as
+    version `epoch` with leadership number `generation`. Replicas are sent `rows_changed` updates and
+    `rows_removed` removals. Reading resumes at the offsets `positions` and skips the ranges `skips`, while
+    the ranges `learned_again` are no longer skipped. Training was paused for `seconds`.
     """
 
     dry_run: bool
@@ -204,7 +205,7 @@ class ReshardReport:
 
 @dataclass(frozen=True, slots=True)
 class FailoverReport:
-    """The result of replacing a shard's leader. Reading resumes from `positions`."""
+    """The result of replacing a shard's leader. Training resumes from the stream offsets `positions`."""
 
     shard: int
     source: Literal["standby", "store"]
@@ -235,11 +236,11 @@ TrainerState = Literal["alive", "silent", "replacing", "ended", "vanished", "unk
 
 @dataclass(frozen=True, slots=True)
 class Trainer:
-    """The job that trains a served model, as its store's lease shows it. Unknown fields keep their defaults.
+    """The status of the job that trains a served model, read from that job's checkpoint store lock.
 
-    state: alive; silent (missed lease renewals); replacing (its cluster is restarting a dead coordinator);
+    state: alive; silent (missed lock renewals); replacing (its cluster is restarting a dead coordinator);
         ended (exited normally at ended_us); vanished (died); unknown (its store is unreadable).
-    silent_s: Seconds since the last lease renewal.
+    silent_s: Seconds since the job last renewed its lock. Fields that are not known keep their defaults.
     """
 
     job: str
@@ -255,10 +256,10 @@ class Trainer:
 class ServedModel:
     """One of the models that a job's replicas serve. A field is None if it is not known.
 
-    label: "live", or "candidate" for a challenger. share: Its fraction of the requests that name no model.
-    ready: The number of replicas that can serve it. age_s: The age of its weights.
-    behind_s: How far its newest event lags the most recent model's, on the worst replica.
-    answers: Its predictions since the replicas have had several models. fault: Why it is not ready or stale.
+    `label` is "live", or "candidate" for a challenger. `share` is its fraction of the requests that name no
+    model. `ready` counts the replicas that can serve it, and `age_s` is the age of its weights. `behind_s` is
+    how far its training data lags that of the freshest model, on the worst replica. `answers` counts its
+    predictions since multi-model serving began. `fault` explains why it is stale or not ready.
     """
 
     name: str

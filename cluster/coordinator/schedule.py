@@ -1,4 +1,4 @@
-"""The coordinator's periodic tasks: create model versions, commit checkpoints and renew the store's lease."""
+"""The coordinator's periodic tasks: create model versions, commit checkpoints, renew the store lock."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class IntervalTimer:
 
 
 class Schedule:
-    """The coordinator's periodic loops for model versions, checkpoints and lease renewal. Each runs in a
-    thread.
+    """The coordinator's background threads, which publish model versions, checkpoint and renew the store
+    lock.
 
     A failure is logged once and retried. `state_error` is set if the worker state can no longer be saved,
     which must end the job.
@@ -93,7 +93,7 @@ class Schedule:
         self._repeat(min(every_s, _RENEW_S), commit)
 
     def renew(self) -> None:
-        """Renew the lease regularly, even while a checkpoint takes minutes."""
+        """Renew the checkpoint store lock regularly, even while a checkpoint takes minutes."""
         self._repeat(_RENEW_S, self._job.store.check)
 
     def _repeat(self, every_s: float, do: Callable[[], object]) -> None:

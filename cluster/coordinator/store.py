@@ -37,7 +37,7 @@ class JobStore(Protocol):
         ...
 
     def check(self) -> None:
-        """Renew the lease. Raises FencedError if another coordinator has taken over."""
+        """Renew the checkpoint store lock. Raises FencedError if another coordinator has taken over."""
         ...
 
     def announce(self, admin: str) -> None:
@@ -63,7 +63,7 @@ class JobStore(Protocol):
         ...
 
     def saved(self, shard: int) -> Cursor:
-        """Return the version (generation and sync epoch) up to which a shard has been saved."""
+        """Return the newest model version of a shard that is saved in the store."""
         ...
 
     def status(self) -> StoreStatus | None:

@@ -1,4 +1,4 @@
-"""Monitor the jobs that train the other served models, through the leases in their stores."""
+"""Check whether other jobs, whose models this job serves, are alive, by watching their store locks."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ _LEAST_S = 4.0
 
 
 class TrainerLeaseMonitor:
-    """A read-only monitor of the lease in one job's store. Not thread-safe.
+    """A read-only monitor of the lock that a job holds on its checkpoint store. Not thread-safe.
 
-    The death of a local process is seen at once. For a remote process, the time since its last renewal is
-    measured on this process's clock, so clock skew does not matter.
+    The death of a local process is seen at once. For a remote process, the time since it last renewed the
+    lock is measured on this process's clock, so clock skew does not matter.
     """
 
     def __init__(self, job: str, location: Location, clock: Clock) -> None:
@@ -136,7 +136,7 @@ class _Watch:
         self._said_s = clock.monotonic_s()
 
     def now(self) -> Trainer | None:
-        """Return the last seen state, or "unknown" if that is too old."""
+        """Return the training job's last polled status, with the state "unknown" if the poll is too old."""
         said, ago_s = self._said, self._clock.monotonic_s() - self._said_s
         if ago_s <= _UNANSWERED_S:
             return said

@@ -17,7 +17,7 @@ _DOUBT_S = 60.0
 
 
 class TrainingState:
-    """The training state of a job, based only on the workers' current assignments."""
+    """Determines from the workers' latest heartbeats whether training has finished or failed."""
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
@@ -25,7 +25,7 @@ class TrainingState:
 
     @property
     def is_finished(self) -> bool:
-        """Whether training has reached the end of the stream, including its live stage if any."""
+        """Whether training has reached the end of all its data, both historical and live."""
         return self.finished_version is not None
 
     @property
@@ -37,7 +37,7 @@ class TrainingState:
 
     @property
     def has_read_all(self) -> bool:
-        """Whether the workers have trained the current shard leaders on every partition to its end."""
+        """Whether the workers have read every partition to its end and pushed it to the current shards."""
         return self._has_read_into(self._job.leaders.routing_table)
 
     def _has_read_into(self, routing: RoutingTable) -> bool:
@@ -59,7 +59,7 @@ class TrainingState:
 
     @property
     def failure(self) -> WorkerHeartbeat | None:
-        """The heartbeat of a worker that failed in its current assignment, or None."""
+        """The heartbeat of a worker that failed on its currently assigned partitions, or None."""
         job = self._job
         for worker, heartbeat in job.members.workers().items():
             given = job.ownership.of(worker, heartbeat.process)

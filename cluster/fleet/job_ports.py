@@ -24,7 +24,7 @@ class JobPorts:
     """A reservation of the fixed ports on which this process will listen."""
 
     def __init__(self, plan: Plan, *services: Service) -> None:
-        """Reserve the ports of these services. Raises AdminStartError or ServerStartError."""
+        """Reserve the ports of the given services. Raises AdminStartError or ServerStartError."""
         self._held: dict[Service, list[HeldPort]] = {one: [] for one in get_args(Service)}
         waited_at = set(STARTING)
         taken: dict[int, str] = {}

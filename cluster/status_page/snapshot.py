@@ -33,10 +33,10 @@ class DesiredProcesses:
 class JobSnapshot:
     """The latest reports of all of a job's processes. See cluster.progress.RunProgress for the counters.
 
-    window_positives: Positives in the latest closed window. Computed only if it looks miscalibrated, else 0.
-    tables, leaders, standby_faults: By shard. absent: See cluster.coordinator.fleet.Fleet.
-    joined, joining: The joiner's counts and status, if the job has one.
-    is_replaced: Whether the coordinator is restarted if it dies. lately: The last half minute's requests.
+    `window_positives` counts the last closed window's positive labels if it looks miscalibrated, else it is
+    0. `tables`, `leaders` and `standby_faults` are keyed by shard. `absent` says why each failed process is
+    down. `joined` and `joining` are the joiner's counts and status. `lately` counts the last half minute's
+    requests. `is_replaced` is True if the coordinator is restarted when it dies.
     """
 
     status: JobStatus

@@ -99,10 +99,10 @@ def events_over_http(
     host: str,
     tls: Tls | None,
 ) -> HttpService:
-    """Build the HTTP service for events. Raises SpecError for unusable token files.
+    """Build the HTTP endpoints that accept events. Raises SpecError for unusable token files.
 
-    `section` is None if the job accepts no events. `actions` is the feedback stream. For `target`, see
-    EventsRelay.
+    `section` is None if the job accepts no events. `actions` names the stream that receives user feedback.
+    `target` is passed to EventsRelay, which forwards the events.
     """
     clock = SystemClock()
     relay = None if section is None else EventsRelay(section, clock, target)
@@ -208,7 +208,9 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
         one.action = one.action or _CLICK
         one.event_ts_us = one.event_ts_us or now_us
         if one.request_id == "":
-            raise HttpError("INVALID_ARGUMENT", "`request_id` is empty; copy it from the response")
+            raise HttpError(
+                "INVALID_ARGUMENT", "`request_id` is empty; copy it from the prediction response"
+            )
         if not math.isfinite(one.value):
             raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
         if isinstance(one.item, float):

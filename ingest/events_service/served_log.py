@@ -51,10 +51,10 @@ class ServedLogSource:
         skip_lost: bool = False,
         away_s: float = _AWAY_S,
     ) -> None:
-        """See LogSource for `columns`, `follow`, `begin` and `skip_lost`.
+        """Connect to the events service. See LogSource for `columns`, `follow`, `begin` and `skip_lost`.
 
-        away_s: How long to wait for an unreachable service, here and whenever it is required. Raises
-            SourceError after that time, or if the service rejects the request.
+        away_s: How long this and later calls wait for an unreachable service. They raise SourceError after
+            that time, or if the service rejects the request.
         """
         self._address = address
         self._stream = stream
@@ -188,7 +188,7 @@ class ServedLogSource:
         return self._stub.Read(request, timeout=timeout, metadata=self._address.metadata)
 
     def _log(self, partition: str, begin: int) -> tuple[str, int]:
-        """Return the identity of a partition's log, and the log offset of the partition's first record."""
+        """Return the ID of the event log behind a partition, and where in that log the partition starts."""
         found = log_of(partition)
         if found is not None and found[0] not in self._names:
             self._find(self._away_s)

@@ -200,7 +200,9 @@ class EventsService(pb_grpc.EventsServicer):
     def _room(self, size: int) -> Iterator[None]:
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
-                raise _BusyError("too many records are in flight; retry in a moment")
+                raise _BusyError(
+                    "the events service has too many records in flight; retry in a moment"
+                )
             self._bytes += size
         try:
             yield

@@ -1,10 +1,10 @@
 """The join logic, which turns impressions and actions into examples without a clock or I/O.
 
-Each impression yields exactly one example, plus at most one correction per label if the policy corrects. The
-labels reflect the actions within their windows, however the records are ordered or duplicated. Arrival order
-only breaks ties between actions with the same event time. This holds for records that are at most
-JoinSpec.remember_us late, and later records are counted and dropped. Nothing more is written for an
-impression once the client has reported it as unused.
+Each impression yields exactly one example. Some join policies later add at most one correcting example per
+label. The labels reflect the actions within their windows, however the records are ordered or duplicated.
+Arrival order only breaks ties between actions with the same event time. Records that are more than
+JoinSpec.remember_us late are counted and dropped. Nothing more is written for an impression once the client
+has reported it as not shown.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ _KEEPS = {"occurred": FIRST, "first": FIRST, "last": LAST, "largest": LARGEST}
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """The result of one joiner step.
+    """The output of one Joiner.step() call.
 
-    examples: Labeled impressions in time order. Grouping the corrections together would bias training.
-    shown, rows, acted: The new impressions, their columns, and the new actions, which must be saved.
+    examples: Labeled impressions and label corrections, interleaved in time order to avoid biasing training.
     gone: The numbers of the storage segments that are no longer needed.
+    The caller must save the new impressions (`shown`), their columns (`rows`) and the new actions (`acted`).
     """
 
     examples: pa.RecordBatch | None
@@ -75,7 +75,7 @@ class Joiner:
     def __init__(
         self, spec: JoinSpec, segments: Segments | None = None, *, part: int = 0, parts: int = 1
     ) -> None:
-        """Create joiner number `part` of `parts`, which split the requests. `segments` stores impressions."""
+        """Create joiner `part` of `parts`, each with a share of the requests. `segments` stores impressions."""
         self.spec = spec
         self.counts = JoinCounts()
         self.watermark_us = BEFORE_ALL
@@ -101,10 +101,10 @@ class Joiner:
         watermark_us: int,
         latest_us: int = AFTER_ALL - 1,
     ) -> Joined:
-        """Ingest new records, and return the examples that are due.
+        """Ingest new impressions and actions, and return the training examples that are ready to be written.
 
         watermark_us: The event time before which no further records are expected, or AFTER_ALL once both
-            streams have ended. If it closes many windows, self.watermark_us takes several steps to reach it.
+            streams have ended. If that completes many examples, they are returned over several calls.
         latest_us: Records with a later event time are unusable.
         """
         self._latest_us = latest_us
@@ -130,10 +130,10 @@ class Joiner:
         return Joined(in_order(examples), shown, rows, acted, self.segments.take_gone())
 
     def restore_shown(self, shown: NewImpressions, written: Bool, ended: Bool) -> None:
-        """Restore one saved segment of impressions. Set the watermark first, and restore the actions
-        afterwards.
+        """Restore a saved group of impressions. Call this after setting the watermark, before
+        restore_acted().
 
-        written, ended: Masks of the impressions whose example was written, and of those that are finished.
+        `written` marks the impressions whose example was written, and `ended` those that need no more output.
         """
         table, spec = self._entries, self.spec
         ended = ended | (written & (not spec.corrects))
@@ -239,7 +239,7 @@ class Joiner:
         return (found if len(entries) else None), entries
 
     def _link(self, entries: I32, found: NewActions) -> None:
-        """Attach actions to their entries. An action without an impression waits for it."""
+        """Attach user actions to their impressions, or keep them until the impression arrives."""
         table = self._entries
         table.add_actions(entries, found.labels, found.values, found.times_us)
         alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
@@ -274,14 +274,12 @@ class Joiner:
         return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
 
     def _own_usable(self, found: NewActions, usable: Bool) -> NewActions:
-        """Update the action counters, and return the usable actions that belong to this joiner."""
         own = in_part(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
 
     def _count(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
-        """Build the records that update count features, for new impressions and new actions."""
         table, counters = self._entries, []
         is_used = ~self._is_unused(new)
         if rows is not None and is_used.any():
@@ -295,7 +293,7 @@ class Joiner:
         return counters + self._outcomes(*self._new_actions(entries))
 
     def _new_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
-        """Return the entries that have actions, those actions, and a mask of the ones to count now."""
+        """Return the impressions that have actions, those actions, and a mask of those to count now."""
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
         entries = entries[is_shown & table.has_actions(entries)]
@@ -319,7 +317,7 @@ class Joiner:
         return [counters_of(rows, self.spec, one, at_us, shown=False)]
 
     def _write_due(self) -> tuple[list[DueExamples], list[I32]]:
-        """Return the examples and corrections that are due, and the entries of the examples."""
+        """Return the examples and label corrections to write now, and the examples' join table indices."""
         table, examples, written = self._entries, [], []
         # A written entry may become due again, to be corrected or forgotten.
         while len(due := table.take_due(self.watermark_us)):
@@ -344,7 +342,6 @@ class Joiner:
         return examples, written
 
     def _without_unused(self, entries: I32) -> I32:
-        """Discard the impressions that the client reported as not shown, and return the remaining entries."""
         is_unused = self._is_unused(entries)
         if discarded := int(np.count_nonzero(is_unused)):
             self.counts.discarded += discarded

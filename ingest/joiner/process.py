@@ -54,13 +54,13 @@ _TAKE_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class JoinPlan:
-    """The inputs, outputs and settings of a joiner process.
+    """The inputs, outputs and settings of a joiner process. JoinInputs documents the other time settings.
 
     folder: The state folder, which must not be shared with other joiners.
-    memory_bytes: The memory limit for waiting impressions. The rest are read from the folder when due.
-    commit_every_s: The longest time that a due example waits to be written.
-    sink, more_sinks, partitioned_by: One sink per output partition, and the column that selects the sink.
-    partitioner: See JoinState. If set, both sources must be SharedSources. For other timings, see JoinInputs.
+    memory_bytes: The memory limit for impressions that await labels. The rest are kept only in `folder`.
+    commit_every_s: The longest time that a finished example waits to be written.
+    partitioned_by: The column that selects each example's output partition, among `sink` and `more_sinks`.
+    partitioner: The hash that assigns requests to joiners. If set, both sources must be SharedSources.
     """
 
     spec: JoinSpec
@@ -165,7 +165,7 @@ class JoinerProcess:
         return self.counts
 
     def advance(self) -> bool:
-        """Process the next chunk and commit if due. Return False once both streams have ended."""
+        """Process the next chunk of input, and commit if it is time. Return False once both streams end."""
         taken = self._inputs.take(_TAKE_S)
         records = {} if taken is None else {taken.stream: taken.chunk.columns}
         watermark_us = self._inputs.watermark_us()
@@ -187,7 +187,7 @@ class JoinerProcess:
         return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
 
     def commit(self) -> None:
-        """Save the state and write the due examples. After an error, only close() works."""
+        """Save the joiner's state and write the finished examples. After an error, only close() works."""
         changes, joiner = self._changes, self._joiner
         examples = concatenated(changes.examples) if changes.examples else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
@@ -235,7 +235,7 @@ class JoinerProcess:
         self._store.close()
 
     def _away_us(self) -> int:
-        """Return how long the joiner was down, plus any watermark delay left over from before it stopped."""
+        """Return the joiner's downtime, plus how far its watermark was being held back when it stopped."""
         state, away_us = self._state, max(0, self._clock.now_us() - self._store.written_us)
         if state.watermark_us == BEFORE_ALL:
             return away_us
@@ -274,7 +274,7 @@ class JoinerProcess:
 
 
 def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int) -> Joiner:
-    """Rebuild a joiner from its saved state. Changed windows do not affect examples already written."""
+    """Rebuild a joiner from its saved state. New label windows do not affect examples already written."""
     joiner = Joiner(spec, Segments(store.payload), part=part, parts=parts)
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
     acted = []
@@ -304,7 +304,7 @@ def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> N
 
 
 def with_era(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:
-    """Record in the state that new join settings apply from `segment` on, if the windows or labels changed."""
+    """Return the joiner state, noting that changed label settings apply from storage segment `segment`."""
     labels = tuple(label.name for label in spec.labels)
     new = Era(spec.write_us, spec.close_us, labels, state.watermark_us)
     if state.eras and replace(state.eras[-1], watermark_us=state.watermark_us) == new:

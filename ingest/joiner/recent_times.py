@@ -30,8 +30,8 @@ class RecentTimes:
     def newest(self, times: I64, reached_us: int | None, now_us: int) -> int:
         """Add the partition's next event times. Return the latest that is not an outlier, or BEFORE_ALL.
 
-        reached_us: The latest trusted time of all partitions, if known. It is the reference if history is
-            short.
+        reached_us: The latest trusted event time in any partition, if known. New times are compared with it
+            while this partition has too few records of its own.
         """
         if not len(times):
             return BEFORE_ALL

@@ -30,12 +30,12 @@ UNUSED_ITEM, UNUSED_REQUEST = 254, 255
 
 @dataclass(slots=True)
 class JoinCounts:
-    """A joiner's counts of impressions and actions by outcome, excluding those of other joiners.
+    """One joiner's counts of impressions and user actions, by what happened to them.
 
     impressions = examples + duplicates + too_late + unusable_impressions + discarded + waiting. `discarded`
-    counts impressions that the client reported as unused. `actions` counts an action once per matching label.
-    A late action arrived after its impression ended. An action is alone if its impression never arrived, or
-    ended before a restart.
+    counts impressions that the client reported as not shown. `actions` counts an action once per matching
+    label. `actions_late` arrived after their impression's label windows had closed. `actions_alone` have no
+    known impression, because it never arrived or its windows closed before a restart.
     """
 
     impressions: int = 0
@@ -58,7 +58,7 @@ class JoinCounts:
 
 
 class NewImpressions(NamedTuple):
-    """New impressions, with their segment number, keys (uint64[n, 2]) and event times."""
+    """Newly read impressions: their storage segment, join keys (uint64[n, 2]) and event times."""
 
     segment: int
     keys: U64
@@ -91,7 +91,7 @@ class NewActions(NamedTuple):
 def actions_for(
     records: pa.RecordBatch, labels: Sequence[LabelSpec], latest_us: int
 ) -> tuple[NewActions, Bool]:
-    """Return the actions, once per matching label, and a mask of the usable ones."""
+    """Extract user actions, repeated for each label that they match, and a mask of the valid ones."""
     # Without an action column, every record counts as unusable.
     wanted = [np.arange(records.num_rows)]
     if ACTION in records.schema.names:
@@ -111,7 +111,7 @@ def actions_for(
 
 
 def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
-    """Extract the actions that report a response as not shown, with a mask of the valid ones, or return None."""
+    """Extract clients' reports of responses not shown, with a mask of the valid ones. None if absent."""
     if ACTION not in records.schema.names:
         return None
     rows = np.flatnonzero(_equal(texts(records[ACTION])[0], UNUSED))
@@ -127,7 +127,7 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool
 
 
 def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:
-    """Return the records with each event time that is after its `latest_us`, int64[n], set to null."""
+    """Return the records, with event times later than `latest_us` (int64[n]) replaced by null."""
     times_us, known = event_times(records, AFTER_ALL)
     absurd = known & (times_us > latest_us)
     if not absurd.any():

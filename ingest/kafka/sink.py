@@ -218,7 +218,9 @@ class KafkaSink:
                 self._responded(self._producer.list_topics, self._topic.topic)
                 # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
                 if self._has_open_transaction():
-                    raise self._failure(f"a transaction is still open ({error.str()})") from failure
+                    raise self._failure(
+                        f"a Kafka transaction is still open ({error.str()})"
+                    ) from failure
                 self._pending = self._producer
             return str(error.str())
         return None

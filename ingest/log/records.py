@@ -1,4 +1,4 @@
-"""The encoding of records in log frames: Arrow record batches, with each schema stored once per segment."""
+"""Encode event log records as Arrow record batches, with each schema stored once per segment file."""
 
 from __future__ import annotations
 
@@ -48,7 +48,6 @@ def storable(records: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _needs_dictionary(kind: Any) -> bool:
-    """Return whether a type needs a separate dictionary, which frames cannot store."""
     if (
         pt.is_dictionary(kind)
         or pt.is_run_end_encoded(kind)
@@ -59,7 +58,7 @@ def _needs_dictionary(kind: Any) -> bool:
 
 
 def encode_records(records: pa.RecordBatch) -> memoryview:
-    """Serialize records as a frame body. Raises RecordsError."""
+    """Serialize records as the body of one event log entry. Raises RecordsError."""
     try:
         return memoryview(records.serialize())
     except pa.ArrowException as error:
@@ -67,7 +66,7 @@ def encode_records(records: pa.RecordBatch) -> memoryview:
 
 
 def decode_records(body: memoryview, schema: pa.Schema) -> pa.RecordBatch:
-    """Deserialize the records of a frame body without copying."""
+    """Deserialize the records in the body of one event log entry, without copying."""
     return pa.ipc.read_record_batch(pa.py_buffer(body), schema)
 
 

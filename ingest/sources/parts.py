@@ -44,7 +44,7 @@ class FilePart:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the part is the whole file, however long it grows."""
+        """Whether this record range covers the whole file, however long the file grows."""
         return self.first == 0 and self.end is None
 
     @property
@@ -62,8 +62,7 @@ class SortsFiles(Reader, Protocol):
         ...
 
     def was_learned_in_place(self, file: DataFile, records: int, until_us: int) -> bool:
-        """Return whether an earlier run trained on the first `records` records in file order, not sorted
-        order.
+        """Return whether an earlier run trained on the first `records` records without sorting them.
 
         `until_us` is the latest event time that was trained on.
         """
@@ -75,9 +74,9 @@ class ResumableSource(Protocol):
     """A source whose partitions depend on how far training has progressed."""
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
-        """Restore the training progress from a store. Call this before partitions().
+        """Restore the training progress from a checkpoint. Call this before partitions().
 
-        learned: By partition, the position that every pass has reached.
+        learned: For each partition, the offset that all training passes have reached.
         event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
         """
         ...
@@ -91,7 +90,7 @@ def resume(source: Source, learned: Mapping[str, int], event_ts_us: int | None) 
 def parts_in_order(
     file: str, known: Iterable[FilePart], learned: Mapping[str, int]
 ) -> Sequence[FilePart]:
-    """Return the partitions of an unsorted file: unfinished ranges from earlier runs, then the rest of it."""
+    """Return the record ranges to read from an unsorted file: unfinished ones, then the rest of the file."""
     closed, last = _closed(known)
     if last is None:
         last = FilePart(file, max((part.end or 0 for part in closed), default=0))
@@ -105,9 +104,9 @@ def parts_sorted(
     count: Callable[[], int],
     was_learned_in_place: Callable[[FilePart, int], bool],
 ) -> Sequence[FilePart]:
-    """Return the partitions of a sorted file: unfinished ranges from earlier runs, then the new records.
+    """Return the record ranges to read from a file that is being sorted: unfinished ones, then new records.
 
-    known, learned: The record ranges that earlier runs used, and the offset that training reached in each.
+    `known` lists the ranges that earlier runs used, and `learned` the offset that training reached in each.
     """
     closed, last = _closed(known)
     end = max((part.end or 0 for part in closed), default=0)
@@ -123,7 +122,6 @@ def parts_sorted(
 
 
 def _closed(known: Iterable[FilePart]) -> tuple[list[FilePart], FilePart | None]:
-    """Split record ranges into those with a fixed end and the open-ended range, if one is still in use."""
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     last = next((part for part in reversed(parts) if part.end is None), None)
@@ -137,7 +135,7 @@ def _left(closed: Iterable[FilePart], learned: Mapping[str, int]) -> list[FilePa
 
 
 class PartReader:
-    """A reader wrapper that reads only the range of records that the partition's name specifies."""
+    """A file reader that reads only the record range given in a partition's name, such as "~0-1000"."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader

@@ -37,7 +37,7 @@ def column_names(schema: pa.Schema) -> list[str]:
 
 
 def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]:
-    """Return column_names() plus the keys that these rows have in maps and JSON strings.
+    """Return the batch's column names, including dotted names for keys in its map and JSON columns.
 
     Names in `wanted` are included if they lie inside such a column, because other rows may have them.
     """

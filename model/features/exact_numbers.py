@@ -49,10 +49,10 @@ def exact_numbers(column: Column, missing: MissingTexts) -> Exact:
 
 
 def packed(numbers: Exact, inputs: F32) -> tuple[U64, U64]:
-    """Encode exact numbers as two 48-bit entries for storage. `inputs` holds each number's model input.
+    """Encode each exact number as two 48-bit integers. `inputs` holds the numbers as the model sees them.
 
-    The two entries and the input are stored in separate rows, so the second entry includes a checksum of the
-    other two.
+    The two integers and the model input are stored in separate table rows, so the second integer includes a
+    checksum of the other two values.
     """
     bits = numbers.real.copy().view(np.uint64)
     high, remainders = bits >> np.uint64(16), (numbers.imag + _OFFSET).astype(np.uint64)

@@ -74,7 +74,7 @@ class InputRows:
         self._numbers: dict[str, Numbers] = {}
 
     def aside(self) -> InputRows:
-        """Return a view of the same rows that collects its rejections separately."""
+        """Return a view of the same rows. Rejecting a row in the view does not reject it here."""
         other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
         other._numbers = self._numbers
         return other

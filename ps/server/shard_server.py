@@ -58,9 +58,9 @@ class ShardServer(ShardAccess):
     Role changes (restore, follow, lead, roll_back) run one at a time, in order of arrival. seal() and save()
     run concurrently with them, and hello() waits for none of these.
 
-    instance: Its name in messages. open_store: Opens the store on first use, or None if there is no store.
-    prepare: Compiles a spec's kernels. connect: Connects to another server's data service.
-    address: The address of its own data service, set once that is listening.
+    `instance` names the server in messages. `open_store` opens the checkpoint store on first use, and is None
+    without a store. `prepare` compiles the shard's kernels, and `connect` connects to another shard server.
+    `address` is set once this server is listening for pulls and pushes.
     """
 
     def __init__(
@@ -130,15 +130,15 @@ class ShardServer(ShardAccess):
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
-        """Become a standby of a leader (see ShardPort.follow).
+        """Become a standby that replicates a shard leader (see ShardPort.follow).
 
         1. Stop accepting pulls and pushes.
-        2. Drop the blocks that the store has. A repeated call for the same leader stops here.
+        2. Drop the updates that are already in a checkpoint. A repeated call for the same leader stops here.
         3. Stop replicating any other leader.
-        4. Replicate the leader, into the held shard or a new one.
+        4. Replicate the leader, into this server's existing copy of the shard or into a new copy.
 
-        A shard that has led is not reused, because no other copy has its updates since its last block. It can
-        still be promoted until a new shard matches the leader.
+        A former leader starts a new copy, because its old copy has changes that were never published. The old
+        copy can still be promoted until the new copy has caught up.
         """
         self.step_down(term)  # 1
         with self._ruling, self._changing:
@@ -154,11 +154,11 @@ class ShardServer(ShardAccess):
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
     ) -> ShardServerStatus:
-        """Become the leader (see ShardPort.lead).
+        """Become the shard's leader (see ShardPort.lead).
 
-        1. Check the coordinator's term.
-        2. Stop replicating after the current block.
-        3. Continue the epochs at this generation, and accept pulls and pushes.
+        1. Check the coordinator's fencing token, `term`.
+        2. Stop replicating once the current model update is applied.
+        3. Accept pulls and pushes under leadership number `generation`, numbering versions after `epoch`.
 
         Each step is idempotent, so the command can be repeated after an interruption.
         """
@@ -188,9 +188,9 @@ class ShardServer(ShardAccess):
         return self._holding("sealing an epoch").seal(epoch, sealed_us)
 
     def seal_unattended(self, after_s: float) -> Cursor | None:
-        """Publish a sync epoch if the coordinator has requested none for `after_s` seconds.
+        """Publish a model version if the coordinator has requested none for `after_s` seconds.
 
-        Returns None if nothing was published. Raises NotLeadingError if the shard has just stepped down.
+        Returns None if nothing was published. Raises NotLeadingError if this server is no longer the leader.
         """
         held = self._held
         is_time = self._clock.monotonic_s() >= self._requested_to_seal_s + after_s
@@ -210,10 +210,10 @@ class ShardServer(ShardAccess):
         """Roll back to an earlier checkpoint (see ShardPort.roll_back). This needs twice the shard's memory.
 
         1. Restore the earlier state alongside the current one, which stays readable.
-        2. Find every fid that has changed since.
-        3. If the shard is still at `present`, mark those fids as changed and lead with the earlier state.
+        2. Find every feature ID that has changed since that checkpoint.
+        3. If the shard still matches checkpoint `present`, switch to the earlier state and mark those IDs.
 
-        Nothing changes before step 3. The next seal() publishes the difference.
+        Nothing changes before step 3. The next seal() publishes the marked IDs to the replicas.
         """
         self._obey(term)
         with self._ruling:
@@ -260,7 +260,7 @@ class ShardServer(ShardAccess):
         return self._holding("expiry").expire(dry_run=dry_run)
 
     def digest(self) -> str:
-        """Return the shard's digest. Pulls and pushes wait meanwhile."""
+        """Return a hash of the shard's state. Pulls and pushes wait meanwhile."""
         return self._holding("its digest").digest()
 
     def close(self) -> None:

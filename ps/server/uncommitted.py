@@ -1,4 +1,4 @@
-"""Track a shard's blocks of changes that are not yet in a checkpoint."""
+"""Track a shard's incremental model updates (blocks) that are not yet in a checkpoint."""
 
 from __future__ import annotations
 
@@ -25,21 +25,22 @@ _SAVES_REMEMBERED = 8
 
 @dataclass(frozen=True, slots=True)
 class SealedBlock:
-    """A finished block of changes, and each table's row count after it is applied."""
+    """An incremental model update, with each table's row count after the update is applied."""
 
     block: Block
     rows: Mapping[str, int]
 
     @property
     def head(self) -> Block:
-        """The block without its rows, dense variables and filters."""
+        """This model update's metadata, without its embeddings, dense variables and admission filters."""
         return replace(self.block, tables={}, dense={}, filters={})
 
 
 class UncommittedBlocks:
-    """A thread-safe, ordered list of a shard's blocks of changes that are not yet in a checkpoint.
+    """A thread-safe, ordered list of a shard's incremental model updates that are not yet in a checkpoint.
 
-    `begin` is the last saved block. Once the list exceeds max_bytes or max_blocks, call merge() to shrink it.
+    `begin` is the last saved update. Once the list exceeds max_bytes or max_blocks, call merge() to shrink
+    it.
     """
 
     def __init__(
@@ -56,12 +57,12 @@ class UncommittedBlocks:
 
     @property
     def begin(self) -> Cursor:
-        """The last sync epoch and generation that are known to be in a checkpoint."""
+        """The newest model version that is known to be in a checkpoint."""
         return self._begin.block.cursor
 
     @property
     def end(self) -> Cursor:
-        """The cursor of the newest block, or of the last checkpoint if all blocks are saved."""
+        """The model version of the newest update, or of the last checkpoint if all updates are saved."""
         with self._changing:
             return (self._blocks[-1] if self._blocks else self._begin).block.cursor
 
@@ -69,7 +70,7 @@ class UncommittedBlocks:
         return len(self._blocks)
 
     def add(self, block: Block, rows: Mapping[str, int]) -> None:
-        """Append a block. Raises BlockGapError if it does not follow the newest one."""
+        """Append a model update. Raises BlockGapError if it does not directly follow the newest one."""
         with self._changing:
             newest = self._blocks[-1] if self._blocks else self._begin
             if block.follows != newest.block.cursor:
@@ -77,7 +78,7 @@ class UncommittedBlocks:
             self._blocks.append(SealedBlock(block, rows))
 
     def bridge(self, to: Cursor) -> None:
-        """Append an empty block that ends at the cursor `to`, so that the sequence of blocks has no gap."""
+        """Append an empty update that ends at model version `to`, so that the versions have no gap."""
         with self._changing:
             newest = self._blocks[-1] if self._blocks else self._begin
             at = newest.block.cursor
@@ -86,7 +87,7 @@ class UncommittedBlocks:
                 self._blocks.append(SealedBlock(replace(head, ingest_us=None), newest.rows))
 
     def forget(self, after: Cursor) -> bool:
-        """Drop the saved blocks up to the cursor `after`. Return False if no block ends there."""
+        """Drop the updates up to model version `after`, now saved. Return False if none ends there."""
         with self._changing:
             number = self._number_after(after)
             if number:
@@ -99,10 +100,10 @@ class UncommittedBlocks:
     def take(
         self, after: Cursor, upto: int | None = None
     ) -> tuple[SealedBlock, Sequence[SealedBlock]]:
-        """Return the header at a cursor and the blocks after it, to be saved together.
+        """Return the metadata of model version `after` and the later updates, to be saved together.
 
-        upto: The last epoch to take. If it is None or no block ends there, all blocks are taken.
-        Raises BlockGapError if the blocks are no longer held.
+        upto: The last version to include. If it is None or no update ends there, all updates are included.
+        Raises BlockGapError if the updates are no longer in memory.
         """
         with self._changing:
             number = self._number_after(after)
@@ -118,7 +119,7 @@ class UncommittedBlocks:
             return (self._blocks[number - 1] if number else self._begin), blocks
 
     def crowded(self) -> bool:
-        """Return whether the blocks are numerous or large enough to be merged."""
+        """Return whether the unsaved model updates are numerous or large enough to need merging."""
         with self._changing:
             size = sum(block_bytes(sealed.block) for sealed in self._blocks)
             # Merge only if it can help: the size has doubled since the last merge, or there are too many.
@@ -128,7 +129,7 @@ class UncommittedBlocks:
             )
 
     def merge(self) -> None:
-        """Merge consecutive older blocks to save memory, but never across a checkpoint boundary."""
+        """Merge consecutive older model updates to save memory, but never across a checkpoint boundary."""
         with self._merging:
             with self._changing:
                 runs = self._runs()
@@ -153,7 +154,7 @@ class UncommittedBlocks:
         self._merged_bytes = block_bytes(merged.block)
 
     def _number_after(self, after: Cursor) -> int | None:
-        """Return the number of blocks up to a cursor, or None if no block ends there."""
+        """Count the updates up to model version `after`, or return None if no update ends there."""
         if after == self.begin:
             return 0
         ends = (i for i, one in enumerate(self._blocks, start=1) if one.block.cursor == after)

@@ -30,10 +30,10 @@ def changed_between(
     later: Manifest,
     shards: int,
 ) -> FidsByShard | None:
-    """Return the feature IDs that the blocks between two checkpoints changed or removed.
+    """Return the feature IDs whose embeddings were changed or removed between two checkpoints.
 
-    Returns None if some blocks were pruned, or the model was resharded. Raises StoreUnavailableError.
-    manifests: All known manifests in any order, from which the order of the blocks is derived.
+    Returns None if some updates were pruned, or the model was resharded. Raises StoreUnavailableError.
+    manifests: All known checkpoint manifests, in any order. They determine the order of the updates.
     """
     blocks = _path(manifests, earlier, later)
     if blocks is None:
@@ -45,10 +45,9 @@ def changed_between(
 
 
 def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> dict[str, U64]:
-    """Return the sorted feature IDs that these blocks changed or removed, by table. Raises as read_block
-    does.
+    """Return, by table, the sorted feature IDs that these stored model updates changed or removed.
 
-    Peak memory is one block plus twice the IDs of one table.
+    Peak memory is one update plus twice the IDs of one table. Raises the same errors as read_block().
     """
     found: dict[str, U64] = {}
     for shard, at in blocks:
@@ -59,7 +58,7 @@ def changed_fids(location: Location, blocks: Iterable[tuple[int, Cursor]]) -> di
 
 
 def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard:
-    """Return every feature ID that has a row in `present` or `restored`, grouped by the shards of `restored`."""
+    """Return every feature ID in either set of shards, grouped by its shard in the `restored` set."""
     found: dict[str, list[U64]] = {}
     for shard in (*present, *restored):
         for table in shard.spec.tables:
@@ -72,7 +71,7 @@ def all_fids(present: Sequence[Shard], restored: Sequence[Shard]) -> FidsByShard
 def _path(
     manifests: Iterable[Manifest], earlier: Manifest, later: Manifest
 ) -> list[tuple[int, Cursor]] | None:
-    """Return the (shard, cursor) of each block between two checkpoints, or None if any is unknown."""
+    """List the (shard, version) of each update between two checkpoints, or None if any is unknown."""
     if len(earlier.shards) != len(later.shards):
         return None
     before: dict[tuple[int, Cursor], Cursor] = {}

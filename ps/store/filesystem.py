@@ -57,8 +57,8 @@ _SAID = 400
 class BoundedFilesystem:
     """An fsspec filesystem whose operations have a timeout. Raises SpecError for an invalid URL.
 
-    url: The redacted URL. in_memory: Whether it is memory://. has_atomic_put: Whether pipe_file() is atomic.
-    condition: The pipe_file() arguments that prevent overwriting, if the client has any.
+    `url` has its credentials masked. `has_atomic_put` is True if fsspec's pipe_file() is atomic, and
+    `condition` holds the pipe_file() arguments that prevent overwriting, if the client has any.
     """
 
     def __init__(self, url: str, *, deadline_s: float) -> None:

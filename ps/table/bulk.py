@@ -60,7 +60,7 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
 def upsert(
     rows: TableRows, fids: U64, weights: F32, state: F32, last_seen_s: U32, *, mark: bool = True
 ) -> None:
-    """Insert or overwrite full rows. If `mark` is set, they count as changed in the current sync epoch."""
+    """Insert or overwrite full rows. If `mark` is set, include them in the next published update."""
     if state.size == 0 and rows.layout.state_width == 0:
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)

@@ -93,9 +93,9 @@ class Explore:
 class Slate:
     """The k candidates chosen to be shown, in display order. All arrays have length k.
 
-    candidates: Their distinct indices in the request. scores: The scores that the policy ranked them by.
-    propensities: The probability of each choice, given the earlier positions. greedy: Whether the choice had
-        the best remaining prediction. greedy_scores: That prediction. Clients get neither greedy array.
+    `candidates` holds their distinct indices in the request, and `scores` the scores that ranked them.
+    `propensities` holds each choice's probability, given the earlier choices. `greedy_scores` holds the best
+    prediction still available at each position, and `greedy` whether it was chosen. Clients get neither.
     """
 
     candidates: I64

@@ -25,10 +25,10 @@ class BlockFeed(Protocol):
     """A source of blocks (incremental model updates) for all shards, such as ps.net.feed.LeaderFeed."""
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's next model updates after the sync epoch `after_epoch`, in order, if there are any.
+        """Return a shard's next model updates after model version `after_epoch`, in order, if there are any.
 
         Raises BlockGapError if the next update is no longer stored, or ForeignBlockError if the shard's
-        generation has changed, as after a rollback.
+        leadership number is no longer `generation`, as after a rollback.
         """
         ...
 
@@ -237,8 +237,8 @@ def replica_status(
 ) -> ReplicaStatus:
     """Return a replica's status for operators.
 
-    follower: The replica's follower, or None if it has none yet. fault: Reported as the last error, unless
-        the follower is failing.
+    `follower` applies the replica's model updates, or is None before replication starts. The status shows the
+    follower's error if it is failing, and `fault` otherwise.
     """
     stats = replica.stats()
     progress = None if follower is None else follower.status()

@@ -35,9 +35,9 @@ _DELAYS = RetryDelays(max_s=0.5)
 class LeaderReplication:
     """Keeps a replica up to date from the shard leaders in the latest routing table.
 
-    If the shard count changes, the old shards keep serving until the new shards have loaded.
-    specs: Returns the shard specs for any shard count. store: The preferred source of base snapshots.
-    checkpoints: The store from which to load a checkpoint while model updates are paused, if any.
+    If the shard count changes, the old shards keep serving until the new shards have loaded. `specs(n)`
+    returns the specs of n shards. Full snapshots are loaded from `store` if possible. While model updates are
+    paused, the checkpoint to serve is loaded from `checkpoints`, if given.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class LeaderReplication:
         look_up: Callable[[], None] = lambda: None,
         selection: Selection | None = None,
     ) -> None:
-        """Set up replication. look_up: Requests a newer routing table when a shard's leader has changed.
+        """Set up replication. `look_up()` requests a newer routing table when a shard's leader has changed.
 
         selection: The tables, columns and ID ranges to request from the leaders (default: all).
         """
@@ -190,11 +190,11 @@ class LeaderReplication:
         return self._replica.load(bases, owner_of(shards), tables=tables)
 
     def _take_over(self, change: Changeover, shards: ShardSet) -> None:
-        """Switch to a new set of shards and follow its leaders:
+        """Switch the replica to a new set of shards after resharding.
 
-        1. stop following the old leaders, so that none of their blocks reaches the new set
-        2. switch to the new set atomically
-        3. follow the new leaders from the set's base snapshots
+        1. Stop replicating the old shard leaders, so that none of their updates reaches the new shards.
+        2. Switch to the new shards atomically.
+        3. Replicate the new shard leaders, starting from the snapshots that the new shards were loaded from.
         """
         with self._changing:
             if self._stopped or self._change is not change:

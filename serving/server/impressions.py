@@ -160,7 +160,6 @@ class ImpressionLog:
         return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
 
     def _shown(self, query: Query, prediction: Prediction) -> int:
-        """Count the impressions of a response."""
         if prediction.slate is not None:
             return len(prediction.slate.candidates)
         return min(query.size, self._settings.top or query.size)
@@ -172,7 +171,6 @@ class ImpressionLog:
             self._metrics.impressions_unused.inc(self._shown(one.query, one.prediction))
 
     def _release_overdue(self) -> None:
-        """Log responses without the client's confirmation if it is overdue or if too many are waiting."""
         with self._counting:
             held, now_s = self._held, self._attention.look()
             excess_bytes = self._bytes - _MOST_BYTES // 2
@@ -222,7 +220,7 @@ class ImpressionLog:
 
 
 def _receipt_of(caller: Caller) -> str | None:
-    """Return the ID under which a gRPC client will report whether it used the response, or None."""
+    """Return the ID that a gRPC client will send later to confirm that it used the response, if any."""
     metadata: Any = getattr(caller, "invocation_metadata", tuple)()
     receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
     return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None
@@ -297,5 +295,5 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
 
 
 def _reported(prediction: Prediction) -> str:
-    """Format the model version as space-separated `generation.epoch` pairs, one per shard."""
+    """Format the model version as one `generation.epoch` (fencing token, version) pair per shard."""
     return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)

@@ -26,9 +26,9 @@ _MOST_SHARING = 64
 
 
 def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingConfig:
-    """Reserve a server's ports for one job, and return its updated settings. Falls back to free ports.
+    """Reserve a server's ports for one job, and return the new settings. If one is taken, use free ports.
 
-    job: A name unique on this machine. held: Keeps the reservations until it is closed.
+    `job` must be unique on this machine. The reservations last until `held` is closed.
     """
     fixed = {key: address for key, address in config.ports.items() if address[1]}
     if not fixed or sys.platform != "linux":

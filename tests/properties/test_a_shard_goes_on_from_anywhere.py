@@ -219,7 +219,7 @@ def test_a_shard_is_promoted_upwards_only() -> None:
     for wrong in (2, 3):
         with pytest.raises(SpecError, match="higher"):
             shard.promote(wrong)
-    with pytest.raises(SpecError, match="cannot continue from the earlier epoch 0"):
+    with pytest.raises(SpecError, match="cannot continue from the earlier version 0"):
         shard.promote(4, epoch=0)
     shard.promote(4)
     assert shard.cursor == Cursor(1, 4)

@@ -74,8 +74,8 @@ class Finding:
 class Findings:
     """The metrics of all trials, with the best first and early-stopped trials last.
 
-    verdict: A short recommendation. of_numbers: Whether the labels are numeric.
-    reading_s: CPU seconds per example to read the shared stream. level: Joint confidence per column.
+    `verdict` is a short recommendation, and `of_numbers` is True for numeric labels. `reading_s` is the CPU
+    time per example to read the data. `level` is the joint confidence level of one metric's intervals.
     """
 
     contenders: tuple[Finding, ...]

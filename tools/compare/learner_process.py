@@ -70,7 +70,6 @@ def main() -> None:
 
 
 def _compiled(message: Compile | Exception) -> Exception | None:
-    """Compile the kernels of the plans. Return the error if that fails."""
     if isinstance(message, Exception):
         return portable(message)
     try:

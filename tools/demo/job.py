@@ -1,4 +1,4 @@
-"""The demo's job file and its plan."""
+"""The demo's job file and the configuration built from it."""
 
 from __future__ import annotations
 

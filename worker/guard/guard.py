@@ -45,7 +45,7 @@ _LEVEL = 1
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """An anomalous metric, such as "missing of price", with its current and its usual value."""
+    """An anomalous metric, such as a column's missing-value rate, with its current and usual value."""
 
     figure: str
     value: float
@@ -215,7 +215,9 @@ class Guard:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
         try:
             if state["window_us"] != self._window_us:
-                raise GuardError("the saved baseline uses a different window length")
+                raise GuardError(
+                    "the anomaly guard's saved baseline uses a different window length"
+                )
             rates = unpack(state["rates"], self._rates.largest.values)
             windows, first = int(state["windows"]), int(state["first"])
             learned = int(state["learned"])
@@ -228,8 +230,6 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class _Judged:
-    """A window's alarms, its metrics, and each metric's distance from the baseline beyond noise."""
-
     alarms: tuple[Alarm, ...]
     metrics: WindowMetrics
     away: F64
@@ -249,6 +249,7 @@ def restore_guard(guard: Guard, data: bytes) -> None:
         raise GuardError(f"the saved baseline is invalid: {error!r}") from error
     if version != _VERSION:
         raise GuardError(
-            f"the saved baseline has format version {version}, but this release reads version {_VERSION}"
+            f"the anomaly guard's saved baseline has format version {version}, but this release reads "
+            f"version {_VERSION}"
         )
     guard.load(state)

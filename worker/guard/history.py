@@ -1,4 +1,4 @@
-"""The guard's baseline: the metrics, ranges and value distributions of good windows."""
+"""The anomaly guard's baseline: the metrics, ranges and value distributions of normal time windows."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ _ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
 class GuardBaseline:
     """The anomaly guard's baseline, learned from normal time windows. Arrays have one value per metric.
 
-    metrics, examples: Seasonal baselines of the metrics and of the example count.
-    ages_s, spread: How long each metric has been tracked, and its robust deviation in recent windows.
-    units: The scale of a change. For means, it is the typical deviation within a window.
-    scatter, noise: The window-to-window variance over the sampling variance, and the latest standard error.
+    `metrics` and `examples` hold the usual metric values and example counts by time of day. `ages_s` is how
+    long a metric has been tracked, and `spread` its robust standard deviation in recent windows. `units`
+    scales changes; for a mean, it is the typical deviation within a window. `scatter` is the ratio of the
+    variance between windows to the sampling variance, and `noise` is the latest standard error.
     """
 
     def __init__(self, metrics: MetricSet) -> None:
@@ -62,7 +62,7 @@ class GuardBaseline:
         self.seen: F64 = np.zeros(2 + HOURS)
 
     def shares_at(self, at_us: int) -> F64:
-        """Return the baseline value distributions of all columns for a time, the long-term one first."""
+        """Return the columns' usual value distributions: long-term, recent, and for hours near `at_us`."""
         rows = [0, 1, *(2 + hour for hour in hours_near(at_us))]
         return self.shares[[row for row in rows if self.seen[row]]]
 
@@ -85,7 +85,7 @@ class GuardBaseline:
     ) -> None:
         """Add a normal time window to the baseline, `passed_s` of event time after the previous one.
 
-        `now` holds the window's metrics, and `away` their distances from the baseline beyond noise.
+        `now` holds the window's metrics. `away` holds their distances from the baseline, less sampling noise.
         """
         by_chance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
         squares = (now.values - self.metrics.recent[0]) ** 2 / by_chance
@@ -119,7 +119,7 @@ class GuardBaseline:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
         if state.get("names") != list(self._set.names):
-            raise GuardError("the saved baseline is for different columns")
+            raise GuardError("the anomaly guard's saved baseline is for different columns")
         try:
             self.metrics.load(state["figures"])
             self.examples.load(state["examples"])

@@ -1,4 +1,4 @@
-"""Track the largest deviations in good windows, so that they raise no alarm when they recur."""
+"""Track how far metrics deviate in normal time windows, so that similar deviations raise no alarm."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class LargestDeviations:
         self._latest: F64 = np.zeros(width)
 
     def learn(self, away: F64, passed_s: float) -> None:
-        """Record a normal window's deviations. They only count once the next window is normal too."""
+        """Record a normal time window's metric deviations, to take effect if the next one is normal too."""
         kept = max(0.0, 1 - passed_s / _FORGOTTEN_S)
         self.values = np.fmax(self.values * kept, self._latest)
         self._latest = away
 
     def leave_latest_out(self) -> None:
-        """Discard the latest window's deviations, because the anomaly that followed may have begun in it."""
+        """Forget the last normal window's deviations, in case the current anomaly began in that window."""
         self._latest = np.zeros_like(self._latest)

@@ -1,4 +1,4 @@
-"""Summarize a worker's training data per event-time window for the guard."""
+"""Summarize a worker's training data per event-time window, for anomaly detection."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _STATISTICS, _OF_LABELS = (QUANTILES, BASE_RATE, BASE, SCALING), "labels."
 
 
 class _Sample(NamedTuple):
-    """Sampled examples not yet summed. windows: int64[n]. fids: uint64[ids, n]. dense: float32[n, numbers]."""
+    """Sampled examples that await summing. `fids` is [ID features, n], and `dense` is [n, numeric features]."""
 
     windows: I64
     fids: U64
@@ -80,7 +80,7 @@ class StreamObserver:
         self._known_ids = _KnownIds()
 
     def begin(self) -> None:
-        """Discard all observations, because the stream restarts at another offset or an earlier time."""
+        """Discard all data statistics, because the stream restarts at another offset or an earlier time."""
         self._give_up(0)
         self._clock_us = 0
 
@@ -119,13 +119,13 @@ class StreamObserver:
             self._sum_up()
 
     def observed(self) -> Observed:
-        """Return an immutable snapshot of the latest windows."""
+        """Return an immutable copy of the data statistics of the latest time windows."""
         self._sum_up()
         self._changed.clear()
         return Observed(self._clock_us, self._first, dict(self._windows))
 
     def _place(self, event_ts_us: I64) -> tuple[int, I64 | None]:
-        """Return the window of the last example, and each example's window if they differ.
+        """Return the last example's time window, and all examples' windows if the batch spans several.
 
         A late example belongs to the window that is open when it arrives.
         """
@@ -160,7 +160,6 @@ class StreamObserver:
         return True
 
     def _give_up(self, first: int) -> None:
-        """Discard all observations, and ignore the time windows before number `first`."""
         self._windows, self._changed, self._waiting = {}, set(), []
         self._n_waiting, self._first = 0, first
 

@@ -1,4 +1,4 @@
-"""Seasonal baselines of metrics, from recent windows and from the same hour on earlier days."""
+"""Usual metric values for anomaly detection, from recent time windows and the same hour on past days."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class SeasonalBaseline:
         self._usual: F64 = np.full((4, width), np.nan)
 
     def usual(self, at_us: int) -> F64:
-        """Return the usual metric values of recent windows and the three nearest hours, float64[4, width]."""
+        """Return each metric's recent median, then its medians for the 3 nearest hours of the day.
+
+        The result is float64[4, width].
+        """
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
             self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))

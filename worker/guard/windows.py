@@ -1,4 +1,4 @@
-"""Merge the workers' observations into windows of the whole stream."""
+"""Merge the data statistics of all workers into one summary per time window, for anomaly detection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LONGEST_WAIT_S = 2.0
 
 @dataclass(slots=True)
 class _Source:
-    """One worker's guard observations under one assignment, and its idle time since the last record."""
+    """One worker's data statistics for its current partitions, and its idle time since the last record."""
 
     clock_us: int = 0
     first: int = 0
@@ -29,9 +29,9 @@ class _Source:
 
 
 class GuardWindows:
-    """Merges all workers' guard observations by time window. A window closes once all have passed it.
+    """Merges all workers' data statistics by time window. A window closes once every worker is past its end.
 
-    A lagging worker delays this by at most one window length. Time also advances while workers are idle.
+    A lagging worker delays closing by at most one window length. Time also advances while workers are idle.
     """
 
     def __init__(self, columns: ObservedColumns, window_s: float) -> None:
@@ -44,7 +44,7 @@ class GuardWindows:
         return event_ts_us // self._window_us
 
     def begin_at(self, number: int) -> None:
-        """Discard all observations, and skip the windows before this one."""
+        """Discard all collected data statistics, and ignore the time windows before index `number`."""
         self._sources.clear()
         self._next = number
 
@@ -56,12 +56,12 @@ class GuardWindows:
         known.windows.update(observed.windows)
 
     def wait(self, source: Hashable, seconds: float) -> None:
-        """Record that a worker has waited for records since the last check."""
+        """Add `seconds` to the time that a worker has been idle, waiting for records."""
         if source in self._sources:
             self._sources[source].quiet_us += round(min(seconds, _LONGEST_WAIT_S) * 1e6)
 
     def closed(self, live: Collection[Hashable]) -> Iterator[tuple[int, Observation]]:
-        """Yield the windows that closed since the last call, in order. `live` lists the active sources."""
+        """Yield the time windows that closed since the last call, in order. `live` lists active workers."""
         clock_us = self._clock_us(live)
         if clock_us is None:
             return
@@ -84,7 +84,7 @@ class GuardWindows:
                 del self._sources[key]
 
     def open(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
-        """Return the open window's number, its observation so far, and the elapsed fraction of its time."""
+        """Return the unfinished time window's index, its data statistics, and the fraction elapsed."""
         clock_us = self._clock_us(live)
         if clock_us is None or self._next is None:
             return None

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 class NumberErrors:
     """The weighted mean errors of predictions for numeric labels.
 
-    label_square, label_entropy: The means of label^2 and label * log(label), for the baseline's errors.
-    deviance: Poisson deviance (McCullagh and Nelder 1989, 2.3), valid if no label is negative.
+    `label_square` (mean label^2) and `label_entropy` (mean label * log(label)) give the errors of predicting
+    the mean. `deviance` is the Poisson deviance (McCullagh and Nelder 1989, 2.3), for non-negative labels.
     """
 
     mean_square: float
@@ -91,9 +91,9 @@ class MetricSummary:
 
 @dataclass(frozen=True, slots=True)
 class RankingSummary:
-    """The ranking metrics of a set of impressions. `others` has the GAUC of each baseline.
+    """The ranking metrics of a set of impressions. `others` has the GAUC of each baseline ranking.
 
-    clicked, mixed: The number of impressions with a click, and with both a click and a non-click.
+    `clicked` counts impressions with a click, and `mixed` those with both a click and a non-click.
     """
 
     impressions: int
@@ -119,7 +119,7 @@ class RankingSummary:
 
 @dataclass(frozen=True, slots=True)
 class PlainOrder:
-    """The metrics of the popularity baseline that `rule` describes.
+    """The metrics of a baseline that ranks items by popularity. `rule` describes that ranking in words.
 
     `latest` is the GAUC of the model and of the baseline over the latest half of the stream, if known.
     """

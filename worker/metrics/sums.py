@@ -124,7 +124,7 @@ class ScoreSums:
     ) -> None:
         """Add examples. The logits must be clipped and not NaN. All arrays have shape [n].
 
-        `rows` gives each example's set (default: 0). `weights` are positive results of weight_units().
+        `rows` gives each example's group (default: 0). `weights` must be positive and from weight_units().
         """
         if weights is not None:
             self.weigh()
@@ -189,7 +189,7 @@ class ScoreSums:
         return SettledSums(examples, positive, losses, predictions, auc, error, *weights)
 
     def add_rows(self, other: ScoreSums, rows: I64, into: I64) -> None:
-        """Add the `rows` of `other`, which may be this object, to the rows `into`."""
+        """Add the sums of the groups `rows` in `other` (which may be self) to this object's groups `into`."""
         if other.n_bins != self.n_bins:
             raise MetricsError(
                 f"cannot merge histograms of {self.n_bins} and {other.n_bins} bins; use the same "
@@ -216,7 +216,7 @@ class ScoreSums:
         self._carry()
 
     def move_rows(self, rows: I64) -> None:
-        """Move row rows[i] to row i, and zero the remaining rows. `rows` must be unique."""
+        """Move the sums of group rows[i] to group i, and zero all other groups. `rows` must be unique."""
         weighted = () if self._weighted is None else (self._weighted.T,)
         for values in (self.examples, self._losses, self._predictions, self._histogram, *weighted):
             kept = values[rows]
@@ -277,7 +277,7 @@ def pack(counts: I64) -> bytes:
 def unpack(data: bytes) -> I64:
     """Deserialize packed counts into a new int64 array. Raises ValueError for invalid data."""
     if not data or data[0] not in _SIZES:
-        raise ValueError("invalid packed counts")
+        raise ValueError("invalid packed counts: the first byte is not a valid integer width")
     values = np.frombuffer(data, f"<u{data[0]}", offset=1).astype(np.int64)
     if data[0] == _SIZES[-1] and values.min(initial=0) < 0:
         raise ValueError("a packed count exceeds 63 bits")

@@ -30,15 +30,14 @@ class InvalidRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """The records at positions [begin, end) of a worker's stream, merged from its partitions.
+    """A range [begin, end) of consecutive records in the stream that a worker merges from its partitions.
 
-    Each record is a row, rejected or skipped. A record with item lists may be exploded into several rows.
-
-    places, event_ts_us: Each row's stream position, ascending, and its event time (negative if untrusted).
+    A record becomes one row, or several if it has item lists, unless it is rejected or skipped.
+    places: Each row's index in that stream, ascending. event_ts_us: Its event time (negative if untrusted).
     origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first.
     offsets: Each partition's offset at the start of the batch.
-    slates: The stream position at which each row's slate begins, or None if each record is its own slate.
-    ranks: Each partition's 1-based rank in the source, or None if this worker reads all partitions.
+    slates: The stream index at which each row's slate begins, or None if each record is its own slate.
+    ranks: Each partition's 1-based number in the source, or None if this worker reads all partitions.
     """
 
     begin: int
@@ -55,7 +54,7 @@ class MicroBatch:
     ranks: Mapping[str, int] | None = None
 
     def ranks_at(self, places: I64) -> I64 | None:
-        """Return the source order of each record's partition, or None if this worker reads all partitions."""
+        """Return the 1-based number of each record's partition, or None if one worker reads them all."""
         if self.ranks is None:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
@@ -65,7 +64,7 @@ class MicroBatch:
 
     @property
     def slate_starts(self) -> I64:
-        """The stream position at which each row's slate begins, int64[n]."""
+        """For each row, the index in the worker's stream of its slate's first record, int64[n]."""
         return self.places if self.slates is None else self.slates
 
     def slates_at(self, rows: slice | I64 | Bool) -> I64 | None:
@@ -129,9 +128,9 @@ class MicroBatch:
         return before, after
 
     def split_every(self, n: int) -> Iterator[tuple[slice, MicroBatch]]:
-        """Yield parts of n records, each with its slice of this batch's rows, without copying columns.
+        """Split the batch into parts of n records without copying, and yield (row slice, part) for each.
 
-        No record may have several rows, and no slate may have several records.
+        Use this only if every record has at most one row and every slate has exactly one record.
         """
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
@@ -217,7 +216,6 @@ class MicroBatch:
         )
 
     def _offsets_at(self, places: I64) -> I64:
-        """Return each partition's offset at each of k merged-stream positions, int64[k, partitions]."""
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))
         if self.origins is None:
             offsets[:, 0] += places - self.begin

@@ -132,7 +132,7 @@ def export_parquet(
 
 
 class _StatisticsFile:
-    """A writer for statistics.parquet, which has one row per ID and one column per outcome and time window."""
+    """A writer of count features to statistics.parquet: one row per ID, one column per outcome and window."""
 
     def __init__(self, manifest: Manifest, destination: Location, stack: ExitStack) -> None:
         self._manifest = manifest

@@ -59,7 +59,7 @@ class PublishingGuard:
     """Blocks model updates while the data is anomalous. Only status() and release() are thread-safe."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
-        """Load the guard's saved state. Call this before replicas start. Raises StoreError."""
+        """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         self._coordinator, self._job, self._plan = coordinator, coordinator.job, plan
         job_plan = coordinator.plan
         columns = ObservedColumns.of(job_plan.examples.features.layout, job_plan.train.metrics)
@@ -163,7 +163,6 @@ class PublishingGuard:
             self._good = self._later.popleft()[1]
 
     def _go_on(self) -> None:
-        """Roll back or resume publishing, if the latest time window shows that the data is normal again."""
         guard = self._guard
         rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
         if rolls_back and self._good is not None:
@@ -259,7 +258,6 @@ class PublishingGuard:
             )
 
     def _restore(self) -> None:
-        """Load the baseline statistics, and whether publishing is blocked, from the store."""
         job = self._job
         if job.plan.store is None:
             return
@@ -281,7 +279,7 @@ class PublishingGuard:
             )
 
     def _save(self, *, at_once: bool = False) -> None:
-        """Save the baseline for the next run, at most every _SAVE_S unless `at_once`."""
+        """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
         job, now_s = self._job, self._job.clock.monotonic_s()
         is_young = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
         if job.plan.store is None or (is_young and not at_once):

@@ -1,6 +1,6 @@
 """Serve another process's checkpoints while waiting to take over its training (docs/adr/0064).
 
-Once this process holds the store's lease, its servers keep running and get updates from its own shards.
+Once this process holds the checkpoint store lock, its servers keep running and get updates from its shards.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _NO_LEADERS = RoutingTable((0, 0), ())
 
 
 class WaitingProcess:
-    """A process that serves a store's checkpoints while it waits for the lease that allows it to train.
+    """A standby process that serves another process's checkpoints until it gets the store lock and can train.
 
     `replicas` is empty until the store has a checkpoint. Only replica_heartbeat() is thread-safe.
     """
@@ -85,8 +85,8 @@ class WaitingProcess:
             raise NoStoreError("waiting for another process")
         if plan.serve.parts > 1:
             raise SpecError(
-                "a process that waits for the lease holds all embeddings, so it cannot use serve.parts "
-                "above 1; remove serve.parts, or do not wait"
+                "a process that waits to take over training holds all embeddings, so it cannot use "
+                "serve.parts above 1; remove serve.parts, or do not wait"
             )
         self.replicas: list[ReplicaProcess] = []
         self._plan = plan
@@ -110,7 +110,7 @@ class WaitingProcess:
     def wait(
         self, take: Callable[[], _Run], stop: threading.Event, on_serving: Callable[[], None]
     ) -> _Run | None:
-        """Serve until the lease is free, then return take(). Return None if `stop` is set first.
+        """Serve until the store lock is free, then return take(). Return None if `stop` is set first.
 
         `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
         the errors of take() except StoreInUseError.

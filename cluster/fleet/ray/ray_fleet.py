@@ -66,7 +66,7 @@ class ActorFactory(Protocol):
 
     @property
     def run(self) -> int:
-        """The run number, which distinguishes new replicas from those they replace."""
+        """The number of this run of the job, which tells its replicas from those of the run it replaces."""
         ...
 
     @property
@@ -80,7 +80,7 @@ class ActorFactory(Protocol):
         ...
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
-        """Get or create the events actor. Raises MachineGoneError."""
+        """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
         ...
 
 
@@ -107,8 +107,8 @@ class ActorInstance:
 class RayFleet:
     """Starts and supervises a job's processes as Ray actors. The placement groups must already be reserved.
 
-    `plan.replicas` must be set. After a resharding, the existing groups determine the shard count. `notify`
-    reports processes that die or return.
+    `plan.replicas` must be set. After resharding, the existing placement groups determine the shard count.
+    `notify` is called with a message when a process dies or comes back.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class RayFleet:
 
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
-        """The latest hello() response of each live replica."""
+        """The latest status that each live replica reported through its hello() method."""
         return [one.greeting for one in self._replicas if one.process is not None]
 
     def instances(self, shard: int) -> Sequence[ActorInstance]:
@@ -269,7 +269,7 @@ class RayFleet:
         return RayTasks(self._job, self._factory.store, self._clock, lambda: self._watch.is_closed)
 
     def absent(self) -> Mapping[str, str]:
-        """Return why each failed actor is down. An actor's first start does not count."""
+        """Return why each failed actor is down. Actors that are starting for the first time are omitted."""
         faults = ((one.name, self._watch.fault_of(one)) for one in self.members)
         return {name: fault for name, fault in faults if fault is not None}
 
@@ -288,7 +288,6 @@ class RayFleet:
         return [room for room in rooms if room.name not in there]
 
     def _held_beside(self) -> list[tuple[str, ResourcesSection]]:
-        """Return the node and resources of the events service, which is outside the job's placement groups."""
         held = []
         if self._factory.events is not None:
             with suppress(MachineGoneError):
@@ -335,7 +334,6 @@ class RayFleet:
             self._watch.add([instance.member for instance in instances])
 
     def _replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
-        """Describe a replica's actor. A replacement replica reuses the old replica's resources."""
         job, run = self._job, self._factory.run
         places = (
             (room, numbers.index(number)) for room, numbers in rooms.items() if number in numbers

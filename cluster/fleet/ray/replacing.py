@@ -59,7 +59,7 @@ def replacement_lock(job: str) -> Iterator[None]:
         if not is_being_replaced(job):
             raise
         raise NotReplacedError(
-            job, "another command is replacing it; wait for that command to finish"
+            job, "another command is replacing the job; wait for that command to finish"
         ) from error
     try:
         yield
@@ -79,7 +79,7 @@ def check(
     events: EventsPlace | None,
     notify: Callable[[str], None],
 ) -> None:
-    """Check, without changing anything, that a new run with this plan can replace the job.
+    """Check, without changing anything, that a new run with this configuration can replace the job.
 
     Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
@@ -104,9 +104,9 @@ def check(
 
 
 def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
-    """Stop a job's run gracefully, and return the replicas of all runs that keep serving.
+    """Stop a job's training gracefully, and return its replicas, which keep serving.
 
-    The caller must kill the other actors. Raises NotReplacedError.
+    The caller must kill the job's other actors. Raises NotReplacedError.
     """
     handle = find_coordinator(job)
     if handle is not None:
@@ -133,7 +133,10 @@ def _check_coordinator(job: str) -> None:
     if handle is None:
         return
     if not hasattr(handle, "hand_over"):
-        raise NotReplacedError(job, f"it runs a release that cannot hand over; {_WITH_A_GAP}")
+        raise NotReplacedError(
+            job,
+            f"the running job uses an older release that cannot hand over to a new run; {_WITH_A_GAP}",
+        )
     try:
         phase = call("the coordinator", handle, "phase", _CALL_TIMEOUT_S)
     except ShardUnavailableError as error:
@@ -143,7 +146,7 @@ def _check_coordinator(job: str) -> None:
 
 
 def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
-    """Return why the plan's replicas cannot take over from the old ones, or None if they can."""
+    """Return why the new run's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
         return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"

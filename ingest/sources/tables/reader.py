@@ -46,7 +46,7 @@ class MaskedFile(DataFile):
 
 
 class LakeTableReader:
-    """A reader of table files that flags the rows to skip. without_skipped() removes them later.
+    """A reader of Delta or Iceberg data files that flags rows to skip, for without_skipped() to remove later.
 
     Removing them here would change the offsets that a sorting reader assigns to the other rows.
     """
@@ -109,7 +109,7 @@ def without_skipped(chunk: EventChunk) -> EventChunk:
 
 
 class LakeRows:
-    """A reader of whole files in stored order, for comparing rows. All methods raise SourceError.
+    """A reader of Delta or Iceberg data files, used to compare their rows. Read errors raise SourceError.
 
     select: The columns that the job reads.
     """

@@ -137,7 +137,7 @@ def test_a_job_goes_back_to_a_snapshot_by_its_name(
     assert [call[:2] for call in job.calls] == [("checkpoints",), ("rollback", 1100)]
     result = run(*command, "v2", "--yes", "-t", server.address)
     assert result.exit_code == 2
-    assert "there is no snapshot 'v2'; give an epoch, or one of: v1" in result.stderr
+    assert "there is no snapshot 'v2'; give a model version, or one of: v1" in result.stderr
 
 
 def test_skips_are_sorted_and_joined(server: AdminServer, job: RecordingJob) -> None:

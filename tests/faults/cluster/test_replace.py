@@ -247,7 +247,7 @@ def test_what_cannot_take_over_is_rejected_before_anything_is_stopped(serve, wri
     write()
     rejected(1, "the new run has none", "--replace", "--replicas", "0")
     with replacement_lock("counts"):
-        rejected(1, "another command is replacing it", "--replace")
+        rejected(1, "another command is replacing the job", "--replace")
         rejected(1, "another command is replacing it")
     assert old.end(signal.SIGTERM)[0] == 0
     assert_nothing_is_left()

@@ -173,7 +173,7 @@ def test_a_sink_does_not_write_past_an_open_transaction(monkeypatch: pytest.Monk
         with pytest.raises(CrashError):
             mortal.append(records(1, 5), 2)
         coordinator.is_away = True
-        with pytest.raises(SinkError, match="a transaction is still open"):
+        with pytest.raises(SinkError, match="a Kafka transaction is still open"):
             KafkaSink(topic, "joiner")
 
 
