@@ -46,9 +46,9 @@ def serve_forks(
 ) -> None:
     """Run the fork server's message loop until the parent process closes the channel.
 
-    prepare: Handles each message without a socket, or the exception if unpickling fails, and returns the
-        reply.
-    run: Runs in a newly forked child for each message with a socket. The reply is the child's process ID.
+    prepare: Returns the reply to a message that has no socket attached. If the message cannot be unpickled,
+        `prepare` receives the exception instead.
+    run: Runs in a new child for each message with a socket attached. The reply is the child's process ID.
     channel: The channel to the parent, by default the one that `start_fork_server` created.
     """
     # The parent handles signals to the process group, and stops its children in order.

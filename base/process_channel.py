@@ -93,9 +93,9 @@ class ProcessChannel:
         return maker_of(self._end)
 
     def send(self, value: object, files: Sequence[int] = (), *, wait: bool = True) -> bool:
-        """Send a value or Parcel with file descriptors. Without `wait`, return False instead of blocking.
+        """Send a value and file descriptors to the other process. Raises OSError if that process has exited.
 
-        Raises OSError if the other process has exited.
+        If the channel is full and `wait` is False, return False instead of blocking.
         """
         parcel = value if isinstance(value, Parcel) else Parcel(value)
         flags = socket.MSG_NOSIGNAL | (0 if wait else socket.MSG_DONTWAIT)
@@ -108,10 +108,7 @@ class ProcessChannel:
         return True
 
     def receive(self) -> tuple[Any, list[int]]:
-        """Return the next value and its file descriptors, which the caller must close.
-
-        Raises EOFError once the channel is closed.
-        """
+        """Return the next value and file descriptors (the caller closes them). Raises EOFError if closed."""
         try:
             said, files, _, _ = socket.recv_fds(
                 self._end, 1, MOST_FILES + 1, socket.MSG_CMSG_CLOEXEC

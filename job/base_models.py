@@ -1,4 +1,4 @@
-"""Load frozen base models, on top of which a job trains a correction, from another job's snapshots.
+"""Load frozen base models from another job's snapshots, so that this job can train a model on top.
 
 A process holds one shared copy of each base model, and frees it when no model uses it.
 """
@@ -68,7 +68,7 @@ class _Newest:
 class StoredBases:
     """A provider of frozen base models that polls another job's checkpoint store for new snapshots.
 
-    `plan` describes the job that trains the base model. `features` are those of the model on top, if known.
+    `plan` is that other job's configuration. `features` are those of the model trained on top, if known.
     """
 
     plan: Plan
@@ -185,7 +185,6 @@ class StoredBases:
             return held
 
     def _invalid_record(self, snapshot: Snapshot) -> str:
-        """Return why a snapshot cannot be the base model, or "" if it can."""
         manifest = snapshot.manifest
         if not manifest.holds_model:
             return f"it was created before job {self.plan.name} had trained"

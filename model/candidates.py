@@ -23,8 +23,8 @@ class Candidates(NamedTuple):
 
     order: Field indices (int64[fields]). The first `shared` fields are the same for all candidates.
     places: Indices into `fids` and `rows`: one per shared field, then n for each other field.
-    fids, rows: The unique feature IDs (uint64[u]) and their embeddings (float32[u, width]).
-    numbers, dense: The numeric inputs (float32[n, dense_width]) and the dense variables by name.
+    rows: The embeddings (float32[u, width]) of the unique feature IDs in `fids` (uint64[u]).
+    numbers: The numeric inputs, float32[n, dense_width].
     """
 
     layout: FeatureLayout

@@ -150,7 +150,8 @@ def aliases(missing: MissingTexts) -> U64:
     if 2 * len(means) > ALIAS_SLOTS:
         raise FeatureError(
             "missing",
-            f"{len(means)} missing-value strings are too many; list at most {ALIAS_SLOTS // 2 - 4}",
+            f"the list of missing-value strings is too long ({len(means)}); list at most "
+            f"{ALIAS_SLOTS // 2 - 4}",
         )
     table = np.zeros(2 * ALIAS_SLOTS, np.uint64)
     for word, value in means.items():

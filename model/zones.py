@@ -88,7 +88,6 @@ def _change(zone: ZoneInfo, before_s: int, after_s: int) -> int:
 
 
 def _shown(zone: ZoneInfo, time_s: int) -> tuple[int, str]:
-    """Return the zone's UTC offset in seconds and its abbreviation at a given time."""
     when = datetime.fromtimestamp(time_s, zone)
     return round((when.utcoffset() or timedelta()).total_seconds()), when.tzname() or ""
 

@@ -14,11 +14,10 @@ if TYPE_CHECKING:
 
 
 def digest_of(base: Block) -> str:
-    """Return a hex digest of a shard snapshot's rows, filters, dense variables, stream offsets and event
-    clock.
+    """Return a hex digest of a shard's rows, admission filters, dense variables, offsets and event time.
 
-    Row order, sync epochs, generations and counters are ignored. Only the sum of the offsets is hashed, so
-    the digest does not depend on how the records are split into files.
+    Row order, model version numbers, fencing tokens and counters are ignored. Only the sum of the stream
+    offsets is hashed, so the digest does not depend on how the records are split into files.
     """
     digest = xxhash.xxh3_128()
     for name, rows in sorted(base.tables.items()):

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ShardStatus:
-    """The status of one shard. The last two fields are set only on shard 0, which aligns the workers.
+    """The status of one shard. The last two fields are set only on shard 0, which keeps the workers in step.
 
-    standby_epoch: The sync epoch of the shard's standby, or None if it has none.
+    standby_epoch: The model version of the shard's standby, or None if there is no standby.
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
-    batches_behind: The number of batches trained without statistics or histories because their worker lagged.
+    batches_behind: The number of batches trained without count or history features because a worker lagged.
     """
 
     shard: int
@@ -73,7 +73,7 @@ class StoreStatus:
 
 @dataclass(frozen=True, slots=True)
 class TableStatus:
-    """The status of one table across all shards. `slots` maps slot numbers to a summary of their settings."""
+    """The status of one table across all shards. `slots` summarizes each feature's settings by number."""
 
     name: str
     width: int
@@ -94,11 +94,11 @@ class TableStatus:
 
 @dataclass(frozen=True, slots=True)
 class InspectedRow:
-    """One feature ID's row in one table. If the row is absent, `weights` holds the values that a pull
-    returns.
+    """One feature ID's row in one table. If the row is absent, `weights` holds the default values.
 
-    occurrences: The ID's recent count in the admission filter, or None if its slot is not counted.
-    name: The original string, if it is stored. counted: A description of the ID's statistics, if it has any.
+    occurrences: The ID's recent count in the admission filter, or None if its feature has no such filter.
+    name: The ID's original string, if it is stored.
+    counted: A description of the ID's real-time count features, if it has any.
     """
 
     table: str
@@ -118,7 +118,7 @@ class InspectedRow:
 
 @dataclass(frozen=True, slots=True)
 class InspectedSlot:
-    """A summary of one slot of one table: its settings, its row count and some example rows."""
+    """A summary of one feature's rows in one table: its settings, its row count and some sample rows."""
 
     table: str
     slot: int

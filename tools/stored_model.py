@@ -30,12 +30,14 @@ def load_stored_model(
     shared: bool = False,
     buckets: BucketRange | None = None,
 ) -> StoredModel:
-    """Load a checkpoint from the plan's store. Needs memory for all weights plus one shard.
+    """Load a checkpoint from the job's store. Needs memory for all weights plus one shard.
 
-    checkpoint: An epoch or a snapshot name. None means the newest checkpoint, or the last good one while the
-        guard holds publishing.
+    checkpoint: A model version or a snapshot name. None means the newest checkpoint, or the last good one
+        while the anomaly guard has paused publishing.
     notify: Receives warnings, such as about damaged files.
-    shared: Keep the rows in shared memory. buckets: The buckets to load (default: all).
+    shared: Keep the embeddings in shared memory.
+    buckets: The range of feature ID hash buckets to load (default: all).
+
     Raises NoStoreError, NoCheckpointError, IncompatibleModelError, StoreError.
     """
     if plan.store is None:

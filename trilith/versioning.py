@@ -70,7 +70,8 @@ def build_of(root: Path) -> Build:
     found = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())
     if found is None and given:
         raise ValueError(
-            f"{_VARIABLE} is {given!r}; set it to what this prints: git log -1 --format='{_FORMAT}'"
+            f"{_VARIABLE} has the invalid value {given!r}; set it to the output of: git log -1 "
+            f"--format='{_FORMAT}'"
         )
     if found is None:
         return Build(f"{RELEASE}.dev{_digits(_changed_s(root))}+unknown", None)

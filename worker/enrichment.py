@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class _InFlight(NamedTuple):
-    """State updates that are not yet acknowledged. Reads merge them by `rule`, or overwrite if it is None."""
+    """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
 
     table: str
     update: StateUpdate

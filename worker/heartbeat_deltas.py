@@ -22,7 +22,7 @@ _ExchangeId = tuple[str, int]
 
 
 class HeartbeatDelta(NamedTuple):
-    """A heartbeat encoded as the changes since the earlier exchange `base`, or in full if `base` is None."""
+    """A heartbeat encoded as the changes since the earlier heartbeat `base`, or in full if that is None."""
 
     worker: int
     exchange: _ExchangeId
@@ -32,10 +32,10 @@ class HeartbeatDelta(NamedTuple):
 
 
 class DesiredDelta(NamedTuple):
-    """The coordinator's response to a heartbeat, with the desired state encoded as a delta.
+    """The coordinator's response to a heartbeat, with only the changes to the worker's instructions.
 
-    is_accepted: False if the coordinator does not have the earlier exchange that the heartbeat refers to.
-    busy: Why the coordinator rejects heartbeats for now. Raising through Ray would cost far more CPU.
+    is_accepted: False if the coordinator lacks the earlier heartbeat that this one was encoded against.
+    busy: Why the coordinator rejects heartbeats for now. An exception would cost far more CPU in Ray.
     """
 
     is_accepted: bool
@@ -92,7 +92,7 @@ class DeltaReceiver:
         self._known: dict[int, tuple[_Exchange, ...]] = {}
 
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
-        """Decode a delta-encoded heartbeat, and return the worker's desired state as a delta."""
+        """Decode a delta-encoded heartbeat, and return the changes to the worker's instructions."""
         known = (_NO_BASE, *self._known.get(request.worker, ()))
         base = next((one for one in known if one.id == request.base), None)
         if base is None:

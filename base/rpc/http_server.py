@@ -184,7 +184,6 @@ class HttpServer:
         return await intake.respond(endpoint, request, parameters, connection.arrived)
 
     def _preflight(self, request: web.BaseRequest) -> web.Response:
-        """Respond to a browser's CORS preflight request."""
         if not self._services:
             raise HttpError("UNAVAILABLE", _STARTING)
         endpoint, intake, _ = self._route(request.path)

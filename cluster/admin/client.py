@@ -193,8 +193,8 @@ class AdminClient:
         if response.dry_run != dry_run:
             raise AdminError(
                 self.target,
-                "the job runs an older release that ignores --dry-run here, so the expired rows were "
-                "freed",
+                "the job runs an older release that ignores --dry-run, so the expired rows were "
+                "deleted instead of only counted",
             )
         return dict(sorted(response.rows.items()))
 

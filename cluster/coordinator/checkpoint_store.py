@@ -46,9 +46,9 @@ _TIMEOUT_S = 10.0
 
 
 class CheckpointStore:
-    """A JobStore that holds the store's lease until it is closed. `notify` receives messages for the user.
+    """A running job's checkpoint store, locked against other writers until it is closed.
 
-    Call begin() before the first commit. After that, it is thread-safe.
+    Thread-safe after begin(), which must precede the first commit. `notify` receives messages for the user.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class CheckpointStore:
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
-        """Acquire the store's write lease. Raises StoreInUseError, StoreUnavailableError, SpecError.
+        """Lock the checkpoint store for writing. Raises StoreInUseError, StoreUnavailableError, SpecError.
 
         See ps.store.lease_record for `is_replaced` and ps.store.maintenance for `on_kept`. `run_tasks` runs
         compaction and resharding.
@@ -125,7 +125,7 @@ class CheckpointStore:
         self._lease.renew(admin)
 
     def restoring(self) -> Restorer:
-        """Return a new Restorer, for use by one thread."""
+        """Return a new Restorer, which loads shards from checkpoints. Only one thread may use it."""
         # It gets its own catalog, because a long restore may hold the lock of the shared one.
         memory_bytes = self._plan.compact_after.memory_bytes
         catalog = CheckpointCatalog(self._location)

@@ -319,13 +319,13 @@ class Coordinator:
         return job.store.newest
 
     def abandon(self, join_s: float = _JOIN_S) -> None:
-        """Stop the coordinator as if it had crashed, without saving or releasing the store's lease."""
+        """Stop the coordinator as if it had crashed: save no checkpoint, and leave the store locked."""
         self._end_threads(join_s)
         if self.plan.store is not None:
             self.job.store.checkpoints("ending").maintenance.close(join_s)
 
     def _take_up(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
-        """Restore the stream positions, skip ranges and worker state of a checkpoint."""
+        """Restore a checkpoint's stream offsets, offset ranges to skip, and training metrics."""
         job = self.job
         self._partitions.take_up(manifest.positions, manifest.event_ts_us, self.plan.train.passes)
         state = state_in(manifest)

@@ -100,10 +100,7 @@ class Fleet(Protocol):
         ...
 
     def nudge(self) -> None:
-        """Have workers and replicas send a heartbeat now to fetch the new desired state.
-
-        This is best effort: otherwise the next regular heartbeat fetches it.
-        """
+        """Ask workers and replicas to fetch new instructions now, ahead of their next heartbeat."""
         ...
 
     def wait_for_change(self, timeout_s: float) -> bool:

@@ -1,4 +1,4 @@
-"""Respond to worker and replica heartbeats with their desired state."""
+"""Respond to the heartbeats of workers and replicas with the coordinator's current instructions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Heartbeats:
-    """The heartbeat handler. A process that misses a response keeps its last desired state. Thread-safe."""
+    """A thread-safe heartbeat handler. A process that gets no response keeps its last instructions."""
 
     def __init__(
         self,

@@ -85,7 +85,7 @@ class HistorySwitch:
         self._reported: str | None = None
 
     def run(self) -> None:
-        """Switch to the live stream whenever the history is finished. Runs until the coordinator stops."""
+        """Run until the coordinator stops, switching to the live stream whenever historical data ends."""
         job, has_looked = self._job, False
         while not job.lifecycle.stopped.is_set():
             if not job.ownership.is_in_history:
@@ -177,7 +177,6 @@ class HistorySwitch:
 
 
 def _about(seconds: float) -> str:
-    """Format a duration in its largest unit, rounded up."""
     for unit, length_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= length_s:
             return f"{math.ceil(seconds / length_s)} {unit}"

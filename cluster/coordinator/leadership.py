@@ -59,10 +59,9 @@ class Leadership:
         self.damaged: set[str] = set()
 
     def ensure(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
-        """Start electing a leader for a shard, preferably not the process `avoid`. Does not block.
+        """Start electing a shard's leader in the background, preferably not the process `avoid`.
 
-        With may_keep=False, the leader is restored from the newest checkpoint, even if the election has
-        already begun.
+        If `may_keep` is False, the leader reloads the newest checkpoint, even in an election that has begun.
         """
         with self._changed:
             if shard in self._wanted:
@@ -175,7 +174,6 @@ class Leadership:
                 self._wanted.pop(shard, None)
 
     def _attempt(self, shard: int, avoid: str | None) -> bool:
-        """Try one election. Return True if it succeeded or is no longer needed."""
         job = self._job
         with self._changed:
             self._changed.wait_for(lambda: not self._suspended or job.lifecycle.stopped.is_set())
@@ -230,7 +228,10 @@ class Leadership:
         generation = job.store.draw()  # 4
         status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5
         if has_uncommitted_rollback(status, self.saved(shard)):  # a command that arrived late
-            raise SpecError(f"{instance.name} has carried out a rollback that was abandoned")
+            raise SpecError(
+                f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
+                "never committed"
+            )
         leader = Leader(shard, status.address, generation)
         job.leaders.put(shard, ShardLeader(leader, instance, status.process))  # 6
         job.fleet.nudge()
@@ -254,7 +255,9 @@ class Leadership:
                 rejection = job.compatibility.rejection(instance.name)
                 if rejection is not None:
                     raise rejection
-            raise ShardUnavailableError(f"shard {shard}", "none of its processes is up")
+            raise ShardUnavailableError(
+                f"shard {shard}", "no process is running that could become the shard's leader"
+            )
         return choice
 
     def saved(self, shard: int) -> Cursor:

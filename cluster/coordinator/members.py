@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Merged:
-    """A cached merge of worker states, with its inputs and the time at which they were current."""
+    """The workers' combined offsets and metrics, cached with the inputs and the time they were read."""
 
     states: list[WorkerState]
     state: WorkerState | None
@@ -32,11 +32,11 @@ class _Merged:
 
 @dataclass(slots=True)
 class _Counting:
-    """The inputs of the job's merged worker state.
+    """The inputs from which the offsets and metrics of all workers are combined.
 
-    carried: The state of the checkpoint and of ended assignments. last: Each worker's latest heartbeat.
-    since: Lower generations are ignored, because they were rolled back or are already in `carried`.
-    merged: The latest result of Members.merged().
+    carried: The totals from the checkpoint and from partition assignments that have ended.
+    since: The oldest assignment number that counts. Older ones were rolled back or are already in `carried`.
+    last: Each worker's latest heartbeat.
     """
 
     carried: WorkerState | None = None
@@ -57,7 +57,7 @@ _POLL_S = 2.0
 
 
 class Members:
-    """A registry of heartbeats and of the worker state accumulated from them. Thread-safe."""
+    """A thread-safe registry of heartbeats, which also combines the workers' offsets and metrics."""
 
     def __init__(self, clock: Clock) -> None:
         self._changed = threading.Condition()
@@ -71,7 +71,7 @@ class Members:
         self._merging = threading.Lock()
 
     def reset(self, carried: WorkerState | None, since: int) -> None:
-        """Reset the merged worker state to `carried`, and ignore heartbeats of generations before `since`."""
+        """Reset the workers' combined metrics to `carried`, and ignore assignments older than `since`."""
         with self._changed:
             self._counting = _Counting(carried, since)
 
@@ -150,7 +150,7 @@ class Members:
         return self.merged()
 
     def states(self) -> list[WorkerState]:
-        """Return the individual worker states that merged() combines."""
+        """Return the separate sets of stream offsets and metrics that merged() combines."""
         with self._changed:
             return self._counting.states()
 

@@ -46,7 +46,7 @@ _COMPARE_S = 5.0
 
 
 class RunningJob:
-    """The progress reporting and operator services of a job. `target` executes admin commands. Thread-safe."""
+    """A job's thread-safe progress reports, status page and admin service. `target` runs the commands."""
 
     def __init__(
         self,

@@ -94,7 +94,6 @@ class StatusApp:
         )
 
     def _rejection(self, request: web.BaseRequest) -> web.Response | None:
-        """Return an error response if the request is not authorized, else None."""
         if self._tokens is None:
             # Check the Host header to prevent DNS rebinding.
             host = request.headers.get("Host", "")

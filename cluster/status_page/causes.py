@@ -51,7 +51,7 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
             followers.setdefault(id(cause), []).append(one)
 
     def reported(problem: Problem, cause: str) -> Iterator[Problem]:
-        """Yield a problem and then its effects. Each problem has at most one cause, so none repeats."""
+        """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
         after = [list(reported(one, problem.text)) for one in followers.get(id(problem), ())]
         levels = [problem.level, *(one.level for some in after for one in some)]
         advice = "" if cause else problem.advice

@@ -146,7 +146,9 @@ def _arrow(data: bytes) -> pa.RecordBatch:
                 check_batch(batch)
                 cells += batch.num_rows * batch.num_columns
                 if cells > MOST_CELLS:
-                    raise RecordsError("arrow: too many records; send smaller batches")
+                    raise RecordsError(
+                        "the Arrow payload has too many records; send smaller batches"
+                    )
                 batches.append(batch)
             return one_batch(pa.Table.from_batches(batches, stream.schema))
     except _ARROW_ERRORS as error:

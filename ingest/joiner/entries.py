@@ -50,9 +50,10 @@ class ChosenActions(NamedTuple):
 class JoinEntries:
     """The table of impressions and actions being joined, stored as parallel arrays. Not thread-safe.
 
-    shown_us, segments, places: The impression's event time (or NOT_SHOWN) and where its columns are stored.
-    phase: WAITING for its example, WRITTEN and open to corrections, or ENDED.
-    reported, tallied: Bit masks of the labels that were written as corrections, and of those already counted.
+    shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
+    phase: WAITING until the example is written, WRITTEN while late labels can still correct it, then ENDED.
+    reported: A bit mask of the labels for which a corrected example was written.
+    tallied: A bit mask of the labels that were already counted for real-time count features.
     """
 
     def __init__(self) -> None:
@@ -95,7 +96,7 @@ class JoinEntries:
         return found
 
     def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
-        """Store actions, each with its entry and label number."""
+        """Store user actions, each with the index of its (request, item) entry and of its label."""
         begin = self._actions.add(entries, labels, values, times_us)
         link(self._heads, self._actions.following, self._actions.owners, begin, self.actions)
 
@@ -116,14 +117,14 @@ class JoinEntries:
         return found[:n].copy()
 
     def has_actions(self, entries: I32) -> npt.NDArray[np.bool_]:
-        """Return whether each entry has any action, bool[n]."""
+        """Return a bool[n] mask of the (request, item) entries that have received a user action."""
         return self._heads[entries] >= 0
 
     def count_actions(self, entries: I32) -> int:
         return int(count_actions(entries, self._heads, self._actions.following))
 
     def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> ChosenActions:
-        """Select the action that counts for each entry and label. All entries must have an impression."""
+        """Select the user action that determines each label. Every entry must have an impression."""
         shape = (len(entries), len(windows_us))
         chosen = ChosenActions(np.empty(shape, np.float64), np.empty(shape, np.int64))
         actions = self._actions
@@ -144,7 +145,7 @@ class JoinEntries:
         return chosen
 
     def _make_room(self, wanted: int) -> None:
-        """Drop ended entries, and grow the arrays if that does not free enough space."""
+        """Drop finished joins from the table, and grow the arrays if that frees too little space."""
         live = np.flatnonzero(self.phase[: self.used] != ENDED).astype(np.int32)
         size = len(self.low)
         # Leave a third of the space free, which amortizes the renumbering.

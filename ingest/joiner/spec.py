@@ -53,11 +53,12 @@ class JoinSpec:
       (Ktena et al. 2019). Training must weight the examples accordingly.
     - two_windows: Write the example after `first_us`, and again after the longest window if a label changed.
 
-    If impressions have the model's "score" p, the column "weight" gives a correction the weight 1 / (1 - p).
-    The earlier negative moved the logit by -p, so both together move it by 1 - p, as a single positive would.
+    If an impression has the model's prediction p in its "score" column, the rewritten example gets the
+    "weight" 1 / (1 - p). The earlier negative moved the logit by -p, so both move it by 1 - p, like one
+    positive.
 
     remember_us: How long, in event time, impressions are kept for deduplication and actions wait for them.
-    tallied: If set, count-only records with these impression columns accompany the examples. One is written
+    tallied: If set, the impression columns of extra records that only update count features. One is written
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
         the example. Each has the event time of its impression or action.
     """
@@ -89,10 +90,13 @@ class JoinSpec:
             raise JoinSpecError(f"policy {self.policy} {advice}")
         if self.first_us is not None and not 0 < self.first_us < self.longest_us:
             raise JoinSpecError(
-                "the first window must be longer than 0 and shorter than the longest label window"
+                "first_window must be longer than 0 and shorter than the longest label window"
             )
         if self.remember_us <= 0:
-            raise JoinSpecError("remember must be positive, or duplicates are not detected")
+            raise JoinSpecError(
+                "the join setting remember must be positive, because it is how long impressions are "
+                "kept to detect duplicates"
+            )
 
     @property
     def longest_us(self) -> int:
@@ -100,9 +104,7 @@ class JoinSpec:
 
     @property
     def close_us(self) -> int:
-        """The number of microseconds after an impression by which its example and all corrections are
-        written.
-        """
+        """The delay in microseconds after an impression by which its example and late labels are written."""
         return self.longest_us if self.policy != "drop" else self.first_us or 0
 
     @property
@@ -114,5 +116,5 @@ class JoinSpec:
 
     @property
     def corrects(self) -> bool:
-        """Whether an example may later be followed by a correction."""
+        """Whether an example may be written again with corrected labels when a late action arrives."""
         return self.policy in ("fake_negatives", "two_windows")

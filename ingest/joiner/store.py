@@ -1,8 +1,8 @@
 """The joiner's durable state in LMDB. Each commit is one transaction.
 
-Each segment has impression columns ("p", Arrow IPC), their keys and times ("k"), and the actions that arrived
-while it was open ("a"). A commit adds a part to each, and the parts are merged when the segment is full. The
-store also holds the state ("s") and the latest examples ("x").
+Events are stored in groups (segments) under three key prefixes: impression columns ("p", Arrow IPC), their
+keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and the pieces are
+merged when it is full. Other keys hold the JoinState ("s") and the latest examples ("x").
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ _COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4")
 
 @dataclass(frozen=True, slots=True)
 class Era:
-    """A period with fixed join settings, which applied to the segments before `end` (None if current).
+    """A period with unchanged join settings. It covers the stored segments before `end`, or all if None.
 
-    write_us, close_us, labels: See JoinSpec. Saved actions refer to labels by their index here.
-    watermark_us: The watermark at the end of the period.
+    labels: The label names, which saved actions refer to by index. See JoinSpec for write_us and close_us.
+    watermark_us: The event time up to which all streams had been read when the period ended.
     """
 
     write_us: int | None
@@ -68,7 +68,7 @@ class Era:
     end: int | None = None
 
     def covers(self, segment: int) -> bool:
-        """Return whether a segment was created before these join settings were replaced."""
+        """Return whether a stored segment of events was created before this settings period ended."""
         return self.end is None or segment < self.end
 
     def written(self, shown_us: I64) -> Bool:
@@ -78,7 +78,7 @@ class Era:
         return shown_us + self.write_us <= self.watermark_us
 
     def ended(self, shown_us: I64) -> Bool:
-        """Return a mask of the impressions that were finished before these join settings were replaced."""
+        """Return a mask of the impressions whose labels were final when this settings period ended."""
         return shown_us + self.close_us <= self.watermark_us
 
 
@@ -86,9 +86,9 @@ class Era:
 class JoinState:
     """A joiner's state as of a commit.
 
-    positions, newest_us: The next unread offsets by stream and partition, and the latest event time read.
-    sequence: The sequence number of the latest examples, or 0 if there were none.
-    partitions, partitioned_by: Over how many partitions the latest examples are split, and by which column.
+    positions: The next unread offsets, by stream and partition.
+    sequence: The sequence number of the latest batch of examples, or 0 if there was none.
+    partitions: The number of output partitions of that batch, which is split by the column `partitioned_by`.
     partitioner: The Kafka hash that assigns requests to joiners. None means ingest.joiner.keys.in_part.
     """
 
@@ -127,7 +127,7 @@ class JoinState:
 
 
 class SavedSegment(NamedTuple):
-    """A segment loaded from disk: its impressions, and the actions that arrived while it was being filled."""
+    """A group of joiner events loaded from disk: impressions, and the actions that arrived with them."""
 
     number: int
     shown: NewImpressions
@@ -161,14 +161,15 @@ class JoinStore:
             self._lock = (folder / "lock").open("w")
         except OSError as error:
             raise JoinStoreError(
-                f"cannot use {folder}: {error.strerror}; choose another"
+                f"cannot use {folder} for the joiner's state: {error.strerror}; choose another folder"
             ) from error
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             self._lock.close()
             raise JoinStoreError(
-                f"{folder} is in use by another joiner; stop it, or give each joiner its own part"
+                f"{folder} is in use by another joiner; stop that joiner, or give each joiner a "
+                "different --part"
             ) from error
         self._folder = folder
         data = folder / _DATA
@@ -237,7 +238,7 @@ class JoinStore:
             )
 
     def segments(self) -> Iterator[SavedSegment]:
-        """Yield all saved segments in order."""
+        """Yield the saved groups (segments) of impressions and actions, oldest first."""
         with self._reading() as transaction:
             numbers = {
                 _number(key) for kind in (_KEYS, _ACTIONS) for key in _keys(transaction, kind)
@@ -276,10 +277,11 @@ class JoinStore:
         full: Sequence[tuple[int, pa.RecordBatch]],
         oldest_us: int,
     ) -> None:
-        """Save the changes atomically. Raises JoinStoreError.
+        """Save the joiner's changes atomically. Raises JoinStoreError.
 
-        newest, full: The segment that is being filled, and the newly full segments with their columns.
-        oldest_us: Older keys and actions are deleted.
+        newest: The number of the segment (group of stored events) that is being filled.
+        full: The number and impression columns of each segment that has just become full.
+        oldest_us: Impression keys and actions before this event time are deleted.
         """
         self._part += 1
 

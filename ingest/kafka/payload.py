@@ -1,7 +1,7 @@
-"""Conversion of Kafka messages to records with stream positions.
+"""Convert Kafka messages to records, and give each record a number (its position) in the partition.
 
-Positions count from the message at which reading of the partition began. An Arrow message takes
-ROWS_A_MESSAGE positions. Positions without a record, and offsets without a message, are skipped.
+Numbering starts at the first message that was read. Each Arrow message reserves ROWS_A_MESSAGE numbers.
+Unused numbers, and Kafka offsets without a message, are skipped.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _BINARY = (
 
 
 class Payload(Protocol):
-    """A converter of messages to records. `stride` is the number of positions per message."""
+    """A decoder of Kafka messages into records. Each message reserves `stride` record numbers."""
 
     stride: int
     columns: tuple[str, ...]
@@ -52,9 +52,9 @@ class Payload(Protocol):
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        """Yield the records of consecutive messages, covering every position from `begin`.
+        """Yield the records of consecutive Kafka messages, from record number `begin` without gaps.
 
-        first: The offset of the message at position 0.
+        first: The Kafka offset of the message at which record numbering starts.
         """
         ...
 

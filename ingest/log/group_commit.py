@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class _Turn(Generic[T]):
-    """One caller's work. `woken` is released when the work is done or the caller becomes the leader."""
+    """One thread's queued work. `woken` is released when it is done or this thread must run the queue."""
 
     __slots__ = ("has_left", "is_done", "woken", "work")
 
@@ -72,7 +72,7 @@ class GroupCommitQueue(Generic[T]):
                 self._wake_next(count)
 
     def _wake_next(self, done: int) -> None:
-        """Release the first `done` waiters, and wake the next leader."""
+        """Wake the first `done` threads, whose work is finished, and the next thread to run the queue."""
         for _ in range(done):
             turn = self._waiting.popleft()
             turn.is_done = True

@@ -29,7 +29,7 @@ def is_log(folder: Path) -> bool:
 
 
 class LogReader:
-    """A thread-safe, read-only view of a log."""
+    """A thread-safe, read-only view of an on-disk event log."""
 
     def __init__(self, folder: Path) -> None:
         """Open a log. Raises FileNotFoundError if there is none, CorruptSegmentError or OSError."""
@@ -62,10 +62,10 @@ class LogReader:
         return (0, 0) if self._marks is None else self._marks.writer_heartbeat()
 
     def present_end(self) -> Watermark:
-        """Return the end of the durable records, even if the writer has crashed.
+        """Return the end of the event log's durable records, even if the writer has crashed.
 
-        A killed writer may leave complete frames beyond the watermark. This method syncs them, and the next
-        writer keeps the same frames. Raises CorruptSegmentError or OSError.
+        A killed writer may leave complete appends that it never made visible. This method syncs and includes
+        them, and the next writer keeps them too. Raises CorruptSegmentError or OSError.
         """
         mark, newest = self.watermark(), self._segments()[-1]
         if mark.segment == newest.first and mark.position == newest.path.stat().st_size:
@@ -140,7 +140,9 @@ class LogCursor:
                     raise RecordsGoneError(str(self._log.folder), self.offset, first)
                 if is_newest or self._next_segment(file.segment) != self.offset:
                     raise CorruptSegmentError(
-                        str(file.segment.path), self._position, f"record {self.offset} is missing"
+                        str(file.segment.path),
+                        self._position,
+                        f"record {self.offset} is missing from the event log",
                     )
                 self.close()
 
@@ -173,13 +175,15 @@ class LogCursor:
         skipped = self.offset - frame.offset
         if skipped < 0:
             raise CorruptSegmentError(
-                str(file.segment.path), frame.position, f"{-skipped} earlier records are missing"
+                str(file.segment.path),
+                frame.position,
+                f"{-skipped} records before this point are missing from the event log",
             )
         records = file.records(frame)
         return records.slice(skipped) if skipped else records
 
     def skip_lost(self) -> int:
-        """Skip to the next readable record after an error in batches(). Return how many were lost."""
+        """Skip to the next readable record after an error in batches(). Return the number of lost records."""
         before, first = self.offset, self._log.first
         if self.offset < first:
             self.offset = first
@@ -243,7 +247,7 @@ class _SegmentFile:
         return read_frames(self.fd, str(self.segment.path), position, limit)
 
     def begins(self, offset: int, position: int) -> bool:
-        """Verify an index entry by checking that a frame with this offset starts at `position`."""
+        """Verify an index entry: check that the data at byte `position` starts with record `offset`."""
         try:
             frame = next(self.frames(position, self.size()), None)
         except CorruptSegmentError:
@@ -256,7 +260,9 @@ class _SegmentFile:
             found = next(self.frames(frame.schema_at, frame.position), None)
             if found is None or found.kind != FrameKind.SCHEMA:
                 raise CorruptSegmentError(
-                    str(self.segment.path), frame.schema_at, "a schema is missing"
+                    str(self.segment.path),
+                    frame.schema_at,
+                    "the Arrow schema that later records refer to is missing",
                 )
             schema = self._schemas[frame.schema_at] = decode_schema(found.body)
         return decode_records(frame.body, schema)

@@ -1,11 +1,11 @@
-"""The files of a log: segments named by their first offset, each with a sparse index.
+"""The files of an event log: segments named by their first offset, each with a sparse index.
 
-    00000000000000000000.log     frames
-    00000000000000000000.index   offset u64, position u64 of a frame every 256 KiB
+    00000000000000000000.log     checksummed entries (frames)
+    00000000000000000000.index   record offset u64, byte position u64 of a frame every 256 KiB
     00000000000000131072.log     …
 
-A segment's first frame holds the log's identity and every producer's last sequence number. The index is only
-a hint. A reader verifies the frame that it points to, and otherwise reads from the start.
+A segment's first frame holds the log's ID and every producer's last sequence number. The index is only a
+hint: a reader verifies the indexed frame, and reads the segment from its start if the check fails.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ INDEXED_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A log file of frames. `first` is the offset of its first record."""
+    """One file of an event log. `first` is the offset of its first record."""
 
     path: Path
     first: int
@@ -54,7 +54,7 @@ class Producer:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The contents of a segment's first frame. `identity` identifies the log with 12 hex digits."""
+    """The header of a log segment file. `identity` is the log's ID, as 12 hex digits."""
 
     identity: str
     producers: Mapping[str, Producer]
@@ -85,7 +85,7 @@ def segments(folder: Path) -> list[Segment]:
 def encode_start(
     identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
 ) -> bytes:
-    """Serialize the first frame of a segment."""
+    """Serialize the header of a log segment file."""
     known = [[name, one.sequence, one.seen_us] for name, one in producers.items()]
     return encode_frame(
         FrameKind.START,
@@ -115,7 +115,7 @@ def start_of(frame: Frame) -> Start:
 
 
 def position_near(segment: Segment, offset: int) -> tuple[int, int]:
-    """Return the offset and position of the last indexed frame at or before `offset`.
+    """Return the record offset and byte position of the last index entry at or before `offset`.
 
     Returns the start of the segment if the index is missing or invalid.
     """

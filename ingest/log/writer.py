@@ -49,11 +49,12 @@ _MOST_PRODUCERS = 20_000
 
 @dataclass(frozen=True, slots=True)
 class LogSettings:
-    """The settings for writing a log.
+    """The settings for writing an event log.
 
-    segment_bytes, producers_s: The size at which a segment is closed, and how long producers are remembered.
+    segment_bytes: The file size at which a new segment is started.
+    producers_s: How long a producer's last sequence number is kept to detect duplicates.
     sync_every_s: If set, appends return before they are durable, and a machine crash can lose this many
-        seconds. If None, appends return once they are durable.
+        seconds of data. If None, appends return once they are durable.
     """
 
     segment_bytes: int = 64 << 20
@@ -84,12 +85,12 @@ class LogWriter:
     """
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
-        """Create a log, or open and recover an existing one.
+        """Create an event log, or open and recover an existing one.
 
-        1. Acquire the lease.
-        2. Read the newest segment up to its last valid frame, and truncate any torn tail.
-        3. Sync the remaining frames, or create the first segment.
-        4. Set the watermark, which makes those frames readable.
+        1. Lock the log against other writers.
+        2. Read the newest segment up to its last valid entry, and truncate any incomplete write.
+        3. Sync the remaining entries, or create the first segment.
+        4. Advance the high watermark, which makes those entries visible to readers.
 
         A crash during these steps changes no record that was read. Raises LogInUseError, LogWriteError, or
         CorruptSegmentError if the start of the newest segment is unreadable.
@@ -194,7 +195,6 @@ class LogWriter:
         return one.is_new
 
     def _do(self, group: Sequence[_Append | _Chore]) -> None:
-        """Run a group of appends or one maintenance task, and store any error for the waiting threads."""
         failure: SinkError | None = SinkError("the write was interrupted; try again")
         try:
             if isinstance(group[0], _Chore):
@@ -212,14 +212,14 @@ class LogWriter:
                 one.error = failure
 
     def _commit(self, group: Sequence[_Append]) -> None:
-        """Append a group, starting a new segment if the current one is full.
+        """Write a group of appends to the log, starting a new segment if the current one is full.
 
-        1. Write the frames.
-        2. Sync them.
-        3. Set the watermark, which makes them visible to readers.
+        1. Write the records.
+        2. Sync them to disk.
+        3. Advance the high watermark, which makes them visible to readers.
 
-        After an error, no part of the group is in the log. After a crash, some or all of its appends may be,
-        and no unacknowledged append has been read.
+        After an error, none of the appends is in the log. After a crash, some or all of them may be, but no
+        reader has seen an unacknowledged append.
         """
         if self._is_closed:
             raise SinkError(f"log {self.folder} is closed")
@@ -277,10 +277,7 @@ class LogWriter:
         )
 
     def sync(self) -> None:
-        """Make all appended records durable and readable. Raises LogWriteError.
-
-        With settings.sync_every_s, a background thread calls this.
-        """
+        """Make all appended records durable and readable (see sync_every_s). Raises LogWriteError."""
         self._alone(self._sync)
 
     def _sync(self) -> None:
@@ -339,7 +336,7 @@ class LogWriter:
             raise chore.error
 
     def close(self) -> None:
-        """Sync and release the lease. Appends in flight finish, and later ones fail. Idempotent."""
+        """Sync and unlock the log. Appends in flight finish, and later ones fail. Idempotent."""
         if self._syncing is not None:
             self._closing.set()
             self._syncing.join()
@@ -376,7 +373,7 @@ def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
 
 
 def _merged(appends: Sequence[_Append]) -> list[Merged]:
-    """Merge consecutive appends with the same columns into the contents of one frame each."""
+    """Merge consecutive appends that have the same columns, so that they are written as one log entry."""
     groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
     rows = 0
     for one in appends:

@@ -83,9 +83,7 @@ class DrawnNegatives:
         return self._drawn(partition, 0, preview(self._source, partition))
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Read from offset `begin`. Earlier records are reread first, because negatives are sampled from
-        them.
-        """
+        """Read from offset `begin`, first rereading the earlier records that negatives are sampled from."""
         first = max(0, begin // self._each - self._spec.pool)
         return self._drawn(partition, begin, self._source.read(partition, first))
 
@@ -164,9 +162,7 @@ def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
 
 
 class _Pool:
-    """The items of recent records, from which negatives are sampled. items[i] is from the record at
-    offsets[i].
-    """
+    """The items of recent records, from which negatives are sampled, each with its record's offset."""
 
     def __init__(self, spec: DrawSection) -> None:
         self._spec = spec
@@ -180,7 +176,10 @@ class _Pool:
             return
         missing = [n for n in self._spec.columns if n not in chunk.columns.schema.names]
         if missing:
-            raise SourceSpecError(f"records have no column {missing[0]!r} to draw negatives from")
+            raise SourceSpecError(
+                f"cannot draw negatives from column {missing[0]!r}, which the records lack; check the "
+                "column name"
+            )
         items = chunk.columns.select(list(self._spec.columns))
         first = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
         before = self.items.slice(first)

@@ -65,9 +65,9 @@ class Bookmarks:
 class DataFile:
     """One file of a source, which is one partition of its stream.
 
-    partition: The name relative to the opened folder, so that positions stay valid when the data moves.
+    partition: The name relative to the opened folder, so that saved offsets stay valid when the data moves.
     path: The path within its file system.
-    bookmarks: Set if the file is followed, so that readers wait at its current end.
+    bookmarks: Known byte positions of records. Set only if readers wait for new records, as in `tail -f`.
     """
 
     partition: str
@@ -108,7 +108,9 @@ class DataFile:
             return cast("BinaryIO", self.filesystem.open(self.path, "rb"))
         except FileNotFoundError as error:
             raise MovedError(
-                self.partition, 0, f"{self} is gone; its unread records are lost"
+                self.partition,
+                0,
+                f"{self} is gone (moved or deleted), so its remaining records cannot be read",
             ) from error
         except Exception as error:
             # Clients of object stores raise errors of many kinds.
@@ -200,7 +202,6 @@ def _listed(url: str, filesystem: Any, root: str) -> Sequence[DataFile]:
 
 
 def _reject_tables(url: str, filesystem: Any, root: str, tables: Mapping[str, str]) -> NoReturn:
-    """Raise SourceSpecError for a Delta or Iceberg table folder, which cannot be read as plain files."""
     folder, kind = next(iter(tables.items()))
     if folder == root.rstrip("/"):
         raise SourceSpecError(

@@ -35,8 +35,5 @@ class Reader(Protocol):
         ...
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        """Return the names of a file's selectable columns, or none if it is empty.
-
-        Raises SourceError if the file cannot be read.
-        """
+        """Return a file's selectable column names, or none if it is empty. Raises SourceError."""
         ...

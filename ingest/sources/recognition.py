@@ -30,9 +30,10 @@ _MOST_COMPARED = 8
 
 @dataclass(frozen=True, slots=True)
 class FileHead:
-    """A file's first bytes, and the known partitions that they match.
+    """A file's first bytes, and the previously read partitions whose contents start the same way.
 
-    known, cut: The matching partitions, best first, and those that match if the file was truncated.
+    `known` lists those partitions, best match first. `cut` lists the ones that match if the file was
+    truncated.
     """
 
     file: KnownFile
@@ -104,7 +105,11 @@ def name_partitions(
     for look in left:
         name = look.file.partition
         if known and set(known.look(look.file, head_of(look.file)).known).difference(look.known):
-            raise MovedError(name, 0, f"{look.file} was still being copied")
+            raise MovedError(
+                name,
+                0,
+                f"{look.file} changed during the scan for files, because it was still being copied",
+            )
         named[look.file.fingerprint.name(name)] = look.file
         if any(partition not in named for partition in known.of_file(name)):
             notes.append(

@@ -40,10 +40,10 @@ _BEYOND = 1 << 60
 
 
 class StagedSource:
-    """A source with a history stage and a live stage. of() returns one stage for reading. Thread-safe.
+    """A thread-safe source that reads historical data, then a live stream. of() returns either stage.
 
-    Partition names include the stage and the boundary. The boundary in existing names overrides the
-    configured one, because training has already used it.
+    Partition names include the stage and the event time of the switch. The time in saved partition names
+    overrides the configured one, because training has already used it.
     """
 
     def __init__(
@@ -96,9 +96,7 @@ class StagedSource:
         )
 
     def of(self, partitions: Sequence[str]) -> StageSource:
-        """Return the source (history or live) that these partitions belong to, or the live one if none is
-        given.
-        """
+        """Return the history or live source that holds these partitions, or the live one if none is given."""
         recognise(self, partitions)
         found = stage_of(partitions[0]) if partitions else None
         return self.stage("live" if found is None else found[0])
@@ -120,9 +118,7 @@ class StagedSource:
         return self.of([partition]).read(partition, begin)
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Restore the boundary between history and live data from saved partition names, and forward the
-        names.
-        """
+        """Restore the history-to-live switch time from saved partition names, and pass them to each stage."""
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
         for name in known:
             found = stage_of(name)
@@ -147,7 +143,7 @@ class StagedSource:
         return self.of([partition]).records(partition)
 
     def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
-        """Forward retention requests to the live stream, if it deletes old records."""
+        """Tell the live stream which offsets a consumer still needs, if the stream deletes old records."""
         stream = retained(self._sources["live"])
         if stream is not None:
             named = ((stage_of(name), at) for name, at in positions.items())
@@ -179,7 +175,7 @@ class StageSource:
 
     @property
     def is_live(self) -> bool:
-        """Whether this is the live stage of a live source."""
+        """Whether this stage reads the live stream and that stream can still receive new records."""
         return self.stage == "live" and live(self._source) is not None
 
     def wait(self, timeout_s: float) -> None:
@@ -262,7 +258,7 @@ def source_of(source: Source, partitions: Sequence[str]) -> tuple[Source, Stage 
 
 
 class AbsentHistory:
-    """A placeholder for missing history, which raises the original error only if it is read."""
+    """A stand-in for historical data that could not be opened. Reading it raises the original error."""
 
     def __init__(self, error: SourceError) -> None:
         self._error = error

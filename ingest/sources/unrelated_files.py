@@ -70,9 +70,7 @@ class RelatedFilesReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Return a file's first records. Any warning about renamed columns is attached, for note_of() to
-        read.
-        """
+        """Return a file's first records, with any warning about renamed columns attached (see note_of)."""
         try:
             chunk = self._reader.head(file)
         except MovedError:
@@ -167,7 +165,7 @@ class RelatedFilesReader:
             return False
 
     def _skip(self, file: DataFile, begin: int) -> None:
-        """Log once that a file is skipped. Raises CutShortError if `begin` is not 0."""
+        """Warn once that an unrelated file is skipped. Raises CutShortError if it was partly read before."""
         if file.path not in self._strangers:
             self._strangers.add(file.path)
             count = len(self._strangers)

@@ -33,8 +33,8 @@ _LONGEST_TAIL = 4
 def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     """Return each record's corrected time, or BELIEVED if its own time is trusted, as int64[n].
 
-    offsets, times: The records of one partition, in order.
-    jump_us, now_us: The smallest error to detect, and the wall clock, which only affects the last records.
+    `offsets` and `times` describe one partition's records, in order. `jump_us` is the smallest clock error to
+    detect. `now_us` is the wall-clock time, which affects only the last records.
     """
     corrected = np.full(len(times), BELIEVED)
     for begin in _jumps(offsets, times, jump_us).tolist():
@@ -102,9 +102,7 @@ def _excursion(before: I64, after: I64, length: int, jump_us: int) -> int:
 
 
 def _is_false_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
-    """Return whether a forward time jump just before the end of a log is more likely a clock error than a
-    gap.
-    """
+    """Return whether a forward time jump near a log's end looks like a clock error rather than a gap."""
     if not len(before) or len(last) > _LONGEST_RUN or abs(last[0] - now_us) <= jump_us:
         return False
     level = max(_median(before[-_LEVEL:]), _median(before))

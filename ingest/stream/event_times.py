@@ -107,7 +107,7 @@ class TimedChunk:
 class TimeContext:
     """Reference times for deciding whether a partition's event times are plausible.
 
-    now_us, first_times: Functions that return the wall-clock time and the source's first event times.
+    now_us() returns the wall-clock time, and first_times() returns the source's first event times.
     """
 
     now_us: Callable[[], int] = lambda: _NEVER
@@ -178,7 +178,7 @@ def timed(
 
 
 def _judged(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
-    """Return the event times of `count` records from index `first`, with untrusted times made negative."""
+    """Return the event times of `count` records from index `first`; implausible times become negative."""
     own = slice(first, first + count)
     offsets, times, is_counter = around
     corrected = np.empty_like(times)

@@ -39,11 +39,11 @@ class Keys(NamedTuple):
 
 
 class Enriched(NamedTuple):
-    """A batch's changes to a state table. A row or update whose first word is 0 counts as empty.
+    """A batch's changes to the table behind a stateful feature, such as a history or a count.
 
-    rows: The rows of `fids` after the updates. If the merge rule is idempotent, the rows as read will do.
-    updates: What the batch adds to each row.
-    event_ts_us: The shards' clock advances at least to this time.
+    rows: The rows of `fids` after the updates, or before them if applying an update twice is harmless.
+    updates: The change to each row. A row or update counts as empty if its first 32-bit word is 0.
+    event_ts_us: The shards' event-time clock advances at least to this time.
     """
 
     fids: U64
@@ -95,8 +95,7 @@ class Examples:
         return self.dense
 
     def keys(self, keys: Sequence[tuple[str, np.uint64]]) -> Keys:
-        """Return the state table keys for the IDs of the given features, skipping missing and placeholder
-        IDs.
+        """Return the state table keys for the given features' IDs, except missing and placeholder IDs.
 
         keys: Pairs of a feature name and a 48-bit salt. Different salts give one ID separate rows.
         """
@@ -150,10 +149,10 @@ class Enricher(ABC):
 
     @abstractmethod
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
-        """Fill in each example's features from the state before its slate, and return the state updates.
+        """Fill in each example's features as of just before it was shown, and return the state updates.
 
-        `rows` holds the rows for `keys` and may be modified. Call `pull` only for further keys that depend on
-        those rows. The result is ignored in serving.
+        `rows` holds the stored state for `keys` and may be modified. Call `pull` only to fetch further keys
+        that depend on those rows. The result is ignored in serving.
         """
 
     @abstractmethod

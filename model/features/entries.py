@@ -1,4 +1,4 @@
-"""Read and append entries in state rows that keep the latest values, for histories, attributes and vectors."""
+"""Read and append to per-ID lists of recent values, which store histories, attributes and vectors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRY_WIDTH = ENTRY + ORDER_WORDS
 
 
 class SequenceEntries(NamedTuple):
-    """The values that a batch appends to state rows: a mask of the appending examples, and 48 bits for each."""
+    """The values that a batch appends to per-ID lists: `bits` (48 bits each) where `happened` is True."""
 
     happened: Bool
     bits: I64
@@ -30,9 +30,9 @@ class SequenceEntries(NamedTuple):
 def latest_entries(
     examples: Examples, places: I64, entries: SequenceEntries, rows: F32, updates: F32, most: int
 ) -> FidColumn:
-    """Return for each example up to `most` entries from before its slate, latest first.
+    """Return up to `most` values from each example's per-ID list as of when it was shown, latest first.
 
-    Appends `entries` to both `rows` and `updates`. `places` has each example's row, or -1.
+    Also appends `entries` to both `rows` and `updates`. `places` has each example's index in `rows`, or -1.
     """
     batch, slates, ticks = examples.batch, examples.slates, examples.ticks
     if slates is None or ticks is None:
@@ -52,5 +52,5 @@ def is_missing(fids: U64) -> Bool:
 
 
 def identities(fids: U64) -> I64:
-    """Strip the slot from feature IDs. Using the results as feature values reproduces the same IDs."""
+    """Return the low 48 bits of feature IDs. Used as feature values, they give the same IDs again."""
     return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)

@@ -25,9 +25,10 @@ VIEW = "view"
 
 @dataclass(frozen=True, slots=True)
 class CounterKey:
-    """The ID feature, or pair of ID features, that a statistic is grouped by.
+    """The ID feature, or pair of ID features, by which a real-time count feature is grouped.
 
-    With `after`, `of` is (user, item), and the item is paired with the last item that the user acted on.
+    If `after` is True, `of` is (user, item), and counts are grouped by the user's last acted-on item and the
+    shown item.
     """
 
     of: tuple[str, ...]

@@ -102,7 +102,7 @@ class StatisticsSection:
 
 
 class _Seen(NamedTuple):
-    """A batch as arrays for the counter kernels. `happened` flags views and labels (uint8[1 + labels, n])."""
+    """A batch as arrays for the counter kernels. `happened` marks impressions and positive labels."""
 
     slates: I64
     ticks: I64
@@ -114,9 +114,9 @@ class _Seen(NamedTuple):
 
 @dataclass(frozen=True)
 class Statistics(Enricher):
-    """The enricher that keeps windowed per-ID counters and derives the statistics features from them.
+    """A component that keeps per-ID counters over time windows and derives count and rate features.
 
-    labels: The names of the counted labels. numbers: The numeric columns that are averaged.
+    `labels` names the labels that are counted, and `numbers` names the numeric columns that are averaged.
     """
 
     counted: tuple[CounterKey, ...]
@@ -201,7 +201,7 @@ class Statistics(Enricher):
     def _measure(
         self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
     ) -> F32:
-        """Compute the statistics into the last columns of an array. In training, also update the counters."""
+        """Return an array whose last columns are the count features. In training, also update the counts."""
         n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
         measured, ordered = np.empty((len(measures), n), np.float32), np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
@@ -225,7 +225,7 @@ class Statistics(Enricher):
         return dict(zip(self.names, self.within(batch.dense).T.copy(), strict=True))
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
-        """Return the batch unchanged. Logged statistics were already read during feature extraction."""
+        """Return the batch unchanged, because feature extraction already read the logged count features."""
         del rows
         return batch
 
@@ -274,7 +274,7 @@ class Statistics(Enricher):
         return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
     def within(self, dense: F32) -> F32:
-        """Return a view (float32[n, k]) of the statistics, which are the last dense inputs."""
+        """Return a view (float32[n, k]) of the real-time count features, the last columns of `dense`."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
@@ -283,7 +283,7 @@ class Statistics(Enricher):
 
     @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
-        """The distinct measures, each as (key index, kind, outcome, window)."""
+        """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         return [*dict.fromkeys(map(self._measure_of, self.inputs))]
 
     @cached_property

@@ -25,8 +25,8 @@ _LEAST_EXAMPLES = 256
 class _SharedField(NamedTuple):
     """A field with few distinct IDs in the batch, whose embeddings are each multiplied only once.
 
-    rows, lines, shares: Its row ranges in the table, the weight matrix and the partial products.
-    vectors: Its distinct embeddings, float32[u, dim].
+    `vectors` holds those embeddings (float32[u, dim]). The field's rows are `rows` in the embedding table,
+    `lines` in the weight matrix, and `shares` in the partial products.
     """
 
     table: str
@@ -62,11 +62,11 @@ class SharedProduct:
 
     @property
     def width(self) -> int:
-        """The number of columns of x for the current batch."""
+        """The width of the layer's input matrix for this batch, without the low-cardinality fields."""
         return self._width - len(self._shared) * self._dim
 
     def arrange(self, inputs: Inputs) -> I64:
-        """Select the batch's low-cardinality fields. Return each field's offset in x (-1 if selected)."""
+        """Return each field's column in the input matrix, or -1 for low-cardinality fields left out of it."""
         self._shared, places = [], []
         n, dim, begin = inputs.batch.size, self._dim, 0
         for table, fields in self._single.items() if n >= _LEAST_EXAMPLES else ():
@@ -107,9 +107,9 @@ class SharedProduct:
         add_shares(shares.reshape(-1), self._places, weight.shape[1], out.reshape(-1))
 
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
-        """Return the weight gradient, and write the gradient of the embeddings in x to `dx`.
+        """Return the weight gradient, and write the gradient of the embeddings in the input `x` to `dx`.
 
-        Dense inputs get no gradient. For the shared fields' embeddings, call add_to().
+        Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_to().
         """
         vectors = x.shape[1] - self._dense_width
         if not self._shared:

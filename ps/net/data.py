@@ -30,7 +30,7 @@ class ShardData(Protocol):
         """Raise NotLeadingError unless this process may serve the requested call.
 
         The process must hold shard `shard` of `shards`, and be its leader for LEADERS_CALLS. If `generation`
-        is given, it must match the shard's generation.
+        is given, it must match the shard's leadership number (fencing token).
         """
         ...
 
@@ -53,10 +53,10 @@ class ShardData(Protocol):
         ...
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Return a limited number of blocks after a cursor, waiting up to wait_s for the first.
+        """Return a limited number of model updates newer than version `after`, waiting up to wait_s for one.
 
-        Returns early on shutdown. After BlockGapError or ForeignBlockError, the reader must restart from
-        base().
+        Returns early on shutdown. After BlockGapError or ForeignBlockError, the reader must reload a full
+        snapshot with base().
         """
         ...
 

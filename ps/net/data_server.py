@@ -1,4 +1,4 @@
-"""The gRPC server through which a shard process serves pulls, pushes and blocks."""
+"""The gRPC server through which a shard serves weights, accepts gradients and streams model updates."""
 
 from __future__ import annotations
 

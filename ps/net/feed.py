@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FeedStatus:
-    """A feed's counts of received updates by source, and the error of each shard that delivers none."""
+    """The number of model updates received from each source, and the errors of shards that send none."""
 
     counts: SourceCounts
     faults: Mapping[int, str]
@@ -51,13 +51,14 @@ class _Followed:
 
 
 class LeaderFeed:
-    """A feed of model updates that follows each shard's current leader. It implements BlockFeed.
+    """A BlockFeed that receives model updates from each shard's current leader, with one thread per shard.
 
-    One thread per shard waits for the next block of changes. After a pause, the missed blocks are merged into
-    one, so that a state that was rolled back during the pause is never served.
+    Updates missed during a pause are merged into one, so that a state that was rolled back is never served.
 
-    routing_table: The initial table, which fixes the number of shards. connect: Opens a leader's connection.
-    store: An optional fallback for leaders. selection: The part of each block to request, or None for all.
+    routing_table: The initial list of leaders, which fixes the number of shards.
+    connect: Opens a connection to a leader.
+    store: A checkpoint store to read as a fallback for the leaders, or None.
+    selection: The part of each update to request, or None for all of it.
     """
 
     def __init__(
@@ -98,17 +99,14 @@ class LeaderFeed:
         self._on_moved = callback
 
     def turn_to(self, routing_table: RoutingTable) -> None:
-        """Switch to a newer routing table, and ignore an older one.
-
-        Raises SpecError if the number of shards differs, which requires a new feed.
-        """
+        """Switch to a routing table if it is newer. Raises SpecError if its number of shards differs."""
         with self._changing:
             if self._closed or routing_table.version <= self._routing_table.version:
                 return
             if routing_table.shards != self._routing_table.shards:
                 raise SpecError(
-                    f"a feed for {self._routing_table.shards} shard(s) cannot switch to "
-                    f"{routing_table.shards}; create a new feed"
+                    f"a feed of model updates for {self._routing_table.shards} shard(s) cannot switch "
+                    f"to {routing_table.shards} shard(s); create a new feed"
                 )
             self._routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
@@ -119,14 +117,14 @@ class LeaderFeed:
         self._on_news()
 
     def pause(self) -> None:
-        """Stop delivering blocks until resume() is called."""
+        """Stop delivering model updates until resume() is called."""
         with self._changing:
             self._paused = True
             for followed in self._shards:
                 followed.watch.rest()
 
     def resume(self) -> None:
-        """Resume after a pause, delivering each shard's missed blocks merged into one."""
+        """Resume delivering model updates. Each shard's updates from the pause are merged into one."""
         with self._changing:
             if not self._paused:
                 return
@@ -136,7 +134,7 @@ class LeaderFeed:
         self._on_news()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's updates after the given sync epoch. This blocks only after a pause."""
+        """Return a shard's updates after model version `after_epoch`. Blocks only just after a resume()."""
         after = Cursor(after_epoch, generation)
         with self._changing:
             followed = self._shards[shard]
@@ -172,7 +170,7 @@ class LeaderFeed:
         )
 
     def is_current(self) -> bool:
-        """Return whether the reader has every leader's latest block. Return False if a leader is unreachable."""
+        """Return whether all shards' latest model updates were read, or False if a leader is unreachable."""
         if self._paused:
             return True
         try:
@@ -186,7 +184,7 @@ class LeaderFeed:
             return False
 
     def status(self) -> FeedStatus:
-        """Return the feed's block counts and current errors."""
+        """Return the number of model updates received, and each shard's current error."""
         faults = {}
         for shard, followed in enumerate(self._shards):
             if followed.leader is None:
@@ -224,7 +222,7 @@ class LeaderFeed:
         self._on_moved()
 
     def _missed(self, followed: _Followed, after: Cursor) -> list[Block]:
-        """Return all blocks after a cursor merged into one, or nothing while no leader is available."""
+        """Fetch the model updates after version `after`, merged into one. Return [] if there is no leader."""
         leader = followed.source.leader
         if leader is None:
             return []

@@ -33,14 +33,15 @@ class PendingPush:
         self._deadline_s = deadline_s
 
     def result(self) -> PushReceipt:
-        """Wait for the push's receipt. Raises the shard's error, or ShardUnavailableError."""
+        """Wait for the shard to acknowledge the push. Raises the shard's error, or ShardUnavailableError."""
         return self._stream.wait_for(self._receipt, self._deadline_s)
 
 
 class PushStream:
-    """A thread-safe stream of pushes. If one is rejected or the connection breaks, all pending pushes fail.
+    """A thread-safe stream of gradient pushes. A rejection or a broken connection fails all pending pushes.
 
-    open_stream: Starts the gRPC call. named: Converts a gRPC error, or None for a timeout, to a PsError.
+    open_stream: Starts the gRPC call.
+    named: Converts a gRPC error, or None for a timeout, to a PsError.
     heard: Called after every response from the shard.
     """
 
@@ -72,7 +73,7 @@ class PushStream:
         return PendingPush(self, receipt, deadline_s)
 
     def wait_for(self, receipt: Future[PushReceipt], deadline_s: float) -> PushReceipt:
-        """Wait for a receipt. A timeout ends the whole stream."""
+        """Wait for the shard to acknowledge a gradient push. A timeout ends the whole stream."""
         try:
             return receipt.result(max(0.0, deadline_s - self._clock.monotonic_s()))
         except TimeoutError:
@@ -93,7 +94,7 @@ class PushStream:
         self._call.cancel()
 
     def _collect(self) -> None:
-        """Receive receipts until the stream ends. This runs in its own thread."""
+        """Receive the shard's push acknowledgments in a background thread until the stream ends."""
         try:
             for response in self._call:
                 self._heard()
@@ -108,12 +109,13 @@ class PushStream:
             )
 
     def _settle(self, response: bytes) -> None:
-        """Deliver a response to the oldest pending push, or raise the shard's error."""
         receipt = read_receipt_response(response)
         with self._changing:
             if not self._in_flight:
                 if self._over:
                     return
-                raise CorruptMessageError("the shard sent a receipt although no push was pending")
+                raise CorruptMessageError(
+                    "the shard acknowledged a gradient push although no push was pending"
+                )
             oldest = self._in_flight.popleft()
         oldest.set_result(receipt)

@@ -101,7 +101,7 @@ class DataService:
             yield response
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        """Reject future pushes from former owners of the given partitions."""
+        """Reject future gradient pushes from workers that no longer own the given stream partitions."""
 
         def work() -> bytes:
             requested, owners = messages.read_fence_request(request)
@@ -134,7 +134,7 @@ class DataService:
         return _respond("align", work)
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Stream the blocks of changes after a cursor, waiting up to the request's timeout for the first."""
+        """Stream the model updates after the requested version, waiting up to a timeout for the first."""
         try:
             requested, after, wait_ms, selection = messages.read_read_request(request)
             self._check(requested, "read")
@@ -161,7 +161,7 @@ class DataService:
         yield from self._pieces("base", block, selection)
 
     def _pieces(self, call: Call, block: Block, selection: Selection | None) -> Iterator[bytes]:
-        """Yield a message with the size of a block's selected part, and then its serialized bytes in pieces."""
+        """Yield the requested part of a model update: first its size, then its bytes in pieces."""
         try:
             parts = self._selections.encoded(block, selection)
         except PsError as error:

@@ -59,7 +59,8 @@ class Kalman(Optimizer):
             check_penalty(self.name, key, getattr(self, key))
         if not 1 <= self.fields <= _LARGEST_FIELDS:
             raise SpecError(
-                f"{self.name}: fields is {self.fields!r}; set it to the number of features, or leave it out"
+                f"{self.name}: fields is {self.fields!r}, which is out of range; set it to the number "
+                "of features, or leave it out"
             )
 
     def state_width(self, width: int) -> int:

@@ -23,10 +23,11 @@ Role = Literal["empty", "following", "leading"]
 class ShardServerStatus:
     """The status of one shard server process.
 
-    process: A random ID for each start. address: Its data service. fingerprint: Its code version.
-    shard, shards: The shard that it holds and the total number, or None if it holds none.
-    cursor: Its newest sync epoch and its generation.
-    last_error: Why a standby cannot replicate. rolled_back_at: The latest rollback's generation, or 0.
+    process: A random ID that changes on every start. `fingerprint` identifies the code version.
+    shard: The index of the shard that the process holds, out of `shards`, or None if it holds none.
+    cursor: The shard's newest model version and its leadership number (fencing token).
+    last_error: The reason that a standby cannot replicate its leader.
+    rolled_back_at: The leadership number of the latest rollback, or 0.
     """
 
     process: str
@@ -46,10 +47,10 @@ class ShardServerStatus:
 
 @dataclass(frozen=True, slots=True)
 class SavedBlock:
-    """The result of saving a shard's recent changes to the checkpoint store as one block file.
+    """The result of saving a shard's recent changes to the checkpoint store as one file of `n_bytes` bytes.
 
-    head: The block's header, without parameters. n_bytes: The file size.
-    rows: The row count of each table. quiet: Whether nothing changed, so that no file was written.
+    `head` is the file's header, and `rows` is each table's row count. If nothing changed, `quiet` is True and
+    no file was written.
     """
 
     head: Block
@@ -82,7 +83,7 @@ class ShardPort(Protocol):
     ) -> ShardServerStatus:
         """Load the shard from a checkpoint, or initialize it if `manifest` is None. Raises StoreError.
 
-        The previous shard is dropped once the new one is loaded. The role is "following" until lead() is
+        Any shard already in memory is dropped after loading. The server is not the leader until lead() is
         called.
         """
         ...
@@ -90,47 +91,45 @@ class ShardPort(Protocol):
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
-        """Become a standby of the leader at this address, and return before catching up.
+        """Become a standby of the server at address `leader`, and return before catching up with it.
 
-        The standby reuses its current shard if possible, or else loads a checkpoint or a snapshot from the
-        leader.
+        The standby reuses the shard in memory if possible, or else loads a checkpoint or the leader's
+        snapshot.
         """
         ...
 
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
     ) -> ShardServerStatus:
-        """Become the leader at a new generation, numbering epochs after `epoch`. See Shard.promote.
+        """Become the leader with fencing token `generation`, and number new model versions after `epoch`.
 
-        Raises SpecError if the server holds no shard, or holds one at a later generation.
+        See Shard.promote. Raises SpecError if the server holds no shard, or one with a higher fencing token.
         """
         ...
 
     def step_down(self, term: int) -> ShardServerStatus:
-        """Stop accepting pulls and pushes. The shard and its blocks remain readable."""
+        """Stop being the leader: reject pulls and pushes, but keep snapshots and model updates readable."""
         ...
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        """End the current sync epoch, so that later pushes belong to the next. Call seal() to publish it.
-
-        Raises NotLeadingError.
-        """
+        """Close the current model version to further pushes; seal() publishes it. Raises NotLeadingError."""
         ...
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        """End the current sync epoch as number `epoch`, publish its changes, and return the newest cursor.
+        """Publish the changes since the last model version as version `epoch`, and return the newest version.
 
-        This has no effect if this coordinator has already requested that epoch or a later one. If the shard
+        This has no effect if this coordinator has already requested that version or a later one. If the shard
         has already used the number, it takes the next one. Pushes continue meanwhile. Raises NotLeadingError.
         """
         ...
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        """Write the changes of all finished sync epochs after a cursor to the checkpoint store, as one block.
+        """Write the shard's published changes since the last checkpoint to the store, as one file.
 
-        after: The cursor of the last checkpoint. Older blocks are dropped from memory.
-        upto: The last epoch to save, by default the newest.
-        Raises StoreError, or BlockGapError if the blocks after the cursor are no longer held.
+        after: The model version of the last checkpoint. Older changes are dropped from memory.
+        upto: The last model version to save, by default the newest.
+
+        Raises StoreError, or BlockGapError if the changes since `after` are no longer in memory.
         """
         ...
 
@@ -143,7 +142,7 @@ class ShardPort(Protocol):
         *,
         epoch: int,
     ) -> RolledBack:
-        """Roll back to the checkpoint `manifest`, and publish the difference as an ordinary block.
+        """Roll back to the checkpoint `manifest`, and publish the difference as a normal model update.
 
         present: The newest checkpoint, which must match the shard's state. Raises StoreError or SpecError.
         """
@@ -154,7 +153,7 @@ class ShardPort(Protocol):
         ...
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """Look up one of this shard's feature IDs in the named table, or in every table that has its slot."""
+        """Look up a feature ID on this shard, in the named table or in all tables that hold its feature."""
         ...
 
     def inspect_slot(

@@ -1,4 +1,4 @@
-"""Keep a standby shard up to date by applying its leader's blocks in a background thread."""
+"""Keep a standby shard up to date by applying its leader's model updates in a background thread."""
 
 from __future__ import annotations
 
@@ -26,11 +26,10 @@ _ATTEMPTS_AT_ONCE = 2
 
 
 class Replication:
-    """A thread that applies a leader's updates to a standby shard, and rebuilds the standby after a gap.
+    """A thread that applies a leader's updates to a standby shard, and rebuilds the standby if it missed any.
 
-    A snapshot from the leader includes unpublished updates, which would never reach replicas if the standby
-    were promoted. A standby built from a snapshot is therefore installed only after the leader's next block
-    of changes.
+    A snapshot from the leader includes unpublished changes, which serving replicas would never get if the
+    standby were promoted. Such a standby is therefore used only after the leader publishes its next update.
 
     held: The shard to continue with, or None to build a new one.
     replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
@@ -119,7 +118,7 @@ class Replication:
             self._thin_out(held)
 
     def _thin_out(self, held: ConcurrentShard) -> None:
-        """Free memory by dropping the blocks that are already in a checkpoint and merging the others."""
+        """Free memory by dropping the model updates that are already in a checkpoint and merging the rest."""
         try:
             saved = self._bootstrap.saved()
         except PsError as error:
@@ -162,7 +161,10 @@ class Replication:
     def _connected(self) -> BlockSource:
         with self._feeding:
             if self._ended.is_set():
-                raise JobBusyError("replication has been stopped")
+                raise JobBusyError(
+                    "the standby cannot connect to the shard's leader because replication has been "
+                    "stopped"
+                )
             if self._feed is None:
                 self._feed = self._connect()
             return self._feed

@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 def save(
     location: Location, uncommitted: UncommittedBlocks, after: Cursor, upto: int | None = None
 ) -> SavedBlock:
-    """Save the changes between the last checkpoint (`after`) and the sync epoch `upto` as one block file.
+    """Save a shard's changes between the last checkpoint (`after`) and model version `upto` as one file.
 
-    1. Drop the blocks that the store already has.
-    2. Select the later blocks, and remember their end, which may become the store's cursor.
+    1. Drop the in-memory updates that the store already has.
+    2. Select the later updates, and remember the last one's version, which may become the next `after`.
     3. Merge them.
-    4. Write the file, unless only the epoch numbers have changed (a quiet save).
+    4. Write the file, unless only the version numbers have changed.
 
-    Blocks are kept until a later save() shows that a checkpoint includes them. Every step is idempotent, and
-    a crash after step 4 leaves an unreferenced file. Raises StoreError, or BlockGapError if a block is
-    missing.
+    Updates stay in memory until a later save() shows that a checkpoint includes them. Every step is
+    idempotent. A crash after step 4 leaves an unreferenced file. Raises StoreError, or BlockGapError for a
+    missing update.
     """
     uncommitted.forget(after)  # 1
     before, blocks = uncommitted.take(after, upto)  # 2
@@ -44,7 +44,7 @@ def save(
 
 
 def is_quiet(before: Block, blocks: Sequence[Block]) -> bool:
-    """Return whether the blocks change nothing but the epoch and generation relative to `before`."""
+    """Return whether the updates in `blocks` change only version and leadership numbers since `before`."""
     last = blocks[-1]
     return (
         dict(last.positions) == dict(before.positions)

@@ -15,9 +15,9 @@ _TIMEOUT_S = 2.0
 
 
 class UnattendedEpochs:
-    """A thread that makes a shard server publish sync epochs by itself while the coordinator is unresponsive.
+    """A thread that makes a shard server publish model versions while the coordinator is unresponsive.
 
-    A coordinator that recovers continues from the highest epoch number of any shard.
+    A coordinator that recovers continues from the highest model version of any shard.
     """
 
     def __init__(self, server: ShardServer, every_s: float) -> None:

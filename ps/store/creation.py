@@ -121,7 +121,6 @@ class ExclusiveCreation:
             raise
 
     def _holds(self, name: str, path: str, data: bytes) -> bool:
-        """Return whether the file exists with exactly this data."""
         try:
             found: bytes = self._remote.call(
                 name, "read", lambda: self._remote.fs.cat_file(path), len(data)

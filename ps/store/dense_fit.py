@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class PartNames:
-    """A mapping from the per-feature parts of a job's dense variables to their names in a checkpoint."""
+    """A lookup of the name under which a checkpoint stores each feature's slice of a dense variable."""
 
     def __init__(
         self, stored: Features | None, job: Features | None, reset: Collection[str]
@@ -44,7 +44,7 @@ class PartNames:
         return part.rpartition("\t")[2] in self._numbers
 
     def before(self, part: str) -> str | None:
-        """Return the stored name of a part of a dense variable, or None if its feature is reset."""
+        """Return the checkpoint's name for a feature's slice of a dense variable, or None if it is reset."""
         made, tab, feature = part.rpartition("\t")
         if feature in self._reset:
             return None
@@ -181,7 +181,6 @@ def _is_whole(extent_before: int, extent: int, axis: _Axis) -> bool:
 
 
 def _states_by_element(spec: DenseSpec) -> int:
-    """Return the number of optimizer state values per weight."""
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 

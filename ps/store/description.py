@@ -24,9 +24,9 @@ _TTL = re.compile(r"\bkept (\d+) s\b")
 
 @dataclass(frozen=True, slots=True)
 class TableDescription:
-    """The stored description of a table's rows.
+    """A table's description in a checkpoint. `optimizer` names its optimizer or state merge rule.
 
-    optimizer: The name of the optimizer or merge rule. initializer, slots: Their settings as text.
+    `initializer` holds the initializer's settings as text, and `slots` holds each feature's settings as text.
     """
 
     width: int

@@ -69,11 +69,11 @@ _ADMITS_ALL = "all admitted"
 def inspect_fid(
     location: Location, manifest: Manifest, fid: int, table: str | None = None
 ) -> list[InspectedRow]:
-    """Look up a feature ID in the named table, or else in every table that has the ID's slot.
+    """Look up a feature ID in a checkpoint, in the named table or else in all tables that hold its feature.
 
-    Only the relevant base section and the later blocks are read. An expired row counts as absent. An absent
-    row has zero weights, or none if a pull would initialize them randomly. Raises UnknownTableError, and the
-    errors of CheckpointReader.
+    Only the relevant part of the base snapshot and the later changes are read. An expired row counts as
+    absent. An absent row is reported with zero weights, or with none if they would be initialized randomly.
+    Raises UnknownTableError, and the errors of CheckpointReader.
     """
     reader = CheckpointReader(location, manifest)
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
@@ -213,7 +213,7 @@ def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
 def alive_rows(
     reader: CheckpointReader, manifest: Manifest, table: str, slot: int, rows: TableDelta
 ) -> np.ndarray:
-    """Return a mask of the rows that have not expired under this slot's TTL and their shard's clock."""
+    """Return a mask of a feature's rows whose TTL has not passed, by each shard's latest event time."""
     ttl_s = _ttl_s(manifest, table, slot)
     alive = np.ones(rows.fids.size, dtype=np.bool_)
     if ttl_s is not None:
@@ -239,7 +239,6 @@ def _row(
     rows: TableDelta | None,
     place: int | None,
 ) -> InspectedRow:
-    """Describe a feature ID's row at index `place` of `rows`, or an absent row if `place` is None."""
     slot = fid >> _SLOT_BITS
     bucket = int(buckets_of(np.array([fid], dtype=np.uint64))[0])
     shard = reader.shard_of(bucket)
@@ -277,7 +276,7 @@ def _row(
 
 
 def _initial_weights(described: TableDescription, slot: int) -> list[float]:
-    """Return the weights that a pull gives a feature ID without a row, or [] if they would be random."""
+    """Return the default weights of a feature ID that has no row, or [] if they would be random."""
     reads_zero = described.initializer == "zeros" or (
         _ADMITS_ALL not in described.slots.get(slot, _ADMITS_ALL)
     )

@@ -39,7 +39,7 @@ _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
 def block_name(shard: int, at: Cursor) -> str:
-    """Return the store-relative file name of the block that ends at a cursor."""
+    """Return the path, within the store, of the file with a shard's changes up to model version `at`."""
     return f"{BLOCKS}/shard-{shard:04d}/e{at.epoch:012d}-g{at.generation:06d}.block"
 
 
@@ -72,7 +72,7 @@ def fencing_token_of(name: str) -> int | None:
 
 
 def shard_of(name: str) -> int | None:
-    """Parse the shard from a block or base file's name, or return None for any other file."""
+    """Parse the shard number from the name of a shard's checkpoint file. Return None for other files."""
     found = _SHARD.fullmatch(name)
     return int(found[1]) if found else None
 
@@ -84,7 +84,7 @@ def snapshot_of(name: str) -> str | None:
 
 
 def cursor_of(name: str) -> Cursor | None:
-    """Parse the cursor from a block, base or manifest file's name, or return None for any other file."""
+    """Parse the model version and fencing token from a checkpoint file's name, or return None."""
     found = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
     return Cursor(int(found[1]), int(found[2])) if found else None
 

@@ -45,9 +45,9 @@ def open_location(url: str, *, deadline_s: float = DEADLINE_S) -> Location:
 
 
 class StoreOnDemand:
-    """A thread-safe callable that opens a store on first use.
+    """A thread-safe callable that opens a checkpoint store on first use.
 
-    open_store: None if the job has no store. whose: The calling process's name, for error messages.
+    `open_store` is None if the job has no store. `whose` names the calling process in error messages.
     """
 
     def __init__(self, open_store: Callable[[], Location] | None, whose: str) -> None:

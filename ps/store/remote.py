@@ -105,7 +105,7 @@ class RemoteLocation(Location):
             raise
 
     def is_within(self, other: Location) -> bool:
-        """Return whether this location is inside `other`. Other enclosing stores are not detected."""
+        """Return whether this location's path is inside `other`, without checking for any other store."""
         if not isinstance(other, RemoteLocation):
             return False
         own, its = self._remote, other._remote  # noqa: SLF001  # of the same class

@@ -1,7 +1,8 @@
-"""Convert a checkpoint's blocks for a job whose configuration has changed.
+"""Convert a checkpoint's contents for a job whose configuration has changed.
 
-Reset tables, slots (TABLE.SLOT) and dense variables are dropped. Other dense variables are adapted
-(ps.store.dense_fit) and resliced (ps.dense_slices), and old tables are migrated (ps.store.migration).
+Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
+adapted (ps.store.dense_fit) and split again across shards (ps.dense_slices). Old tables are migrated
+(ps.store.migration).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _SLOT_SHIFT = np.uint64(48)
 
 
 class ResetFilter:
-    """A filter that drops the named tables, slots and dense variables from blocks, and adapts the rest."""
+    """A checkpoint filter that drops the named tables, features and dense variables, and adapts the rest."""
 
     def __init__(
         self,
@@ -65,12 +66,12 @@ class ResetFilter:
 
     @property
     def changes_anything(self) -> bool:
-        """Whether this filter can change a block."""
+        """Whether this filter drops or converts anything when a checkpoint is loaded."""
         is_fitted = self._fit is not None and bool(self._fit.changed)
         return bool(self._names or self._widths) or is_fitted or self.reslices
 
     def shape(self, table: str, width: int, state_width: int) -> tuple[int, int]:
-        """Return the width and state width of a table's rows after filtering."""
+        """Return the number of weights and of optimizer state values in a table's rows after conversion."""
         return self._widths.get(table, width), state_width
 
     def rows(self, table: str, rows: TableDelta) -> TableDelta:
@@ -86,7 +87,7 @@ class ResetFilter:
         return rows if kept.all() and removed.all() else pick(rows, kept, removed)
 
     def block(self, block: Block) -> Block:
-        """Return a block without the tables, slots and dense variables that are reset."""
+        """Return checkpoint data without the tables, features and dense variables that are being reset."""
         if not self.changes_anything:
             return block
         return replace(
@@ -102,8 +103,7 @@ class ResetFilter:
         )
 
     def headers(self, stored: Sequence[Block], manifest: Manifest, shards: int) -> list[Block]:
-        """Convert the headers of all shards of a checkpoint, and split large dense variables for `shards`
-        shards.
+        """Convert the per-shard headers of a checkpoint, splitting large dense variables `shards` ways.
 
         The first returned header holds all dense variables and slices.
         """

@@ -37,12 +37,12 @@ def mix64(fids: U64) -> U64:
 
 
 def buckets_of(fids: U64) -> U16:
-    """Return the bucket of every fid: uint64[n] -> uint16[n]."""
+    """Return the hash bucket of each feature ID, which determines its shard: uint64[n] -> uint16[n]."""
     return (mix64(fids) >> _BUCKET_SHIFT).astype(np.uint16)
 
 
 def no_rows(width: int, state_width: int, room: int = 0) -> TableDelta:
-    """Allocate a TableDelta of this row shape with `room` uninitialized rows, by default none."""
+    """Return an empty TableDelta with the given row widths, or one with `room` uninitialized rows."""
     return TableDelta(
         fids=np.empty(room, np.uint64),
         last_seen_s=np.empty(room, np.uint32),
@@ -71,7 +71,7 @@ def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelt
 
 
 def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDelta:
-    """Return the rows and removals in a bucket range, or `rows` itself if all are in it."""
+    """Return the changed and removed rows in a range of ID hash buckets, or `rows` if that is all."""
     if first_bucket <= 0 and end_bucket >= BUCKETS:
         return rows
     inside, removed = (
@@ -122,7 +122,7 @@ def newest(changes: Sequence[TableDelta]) -> TableDelta:
 
 
 class BucketRange(NamedTuple):
-    """The half-open range of buckets [first, end)."""
+    """A half-open range [first, end) of the hash buckets that assign feature IDs to shards."""
 
     first: int
     end: int
@@ -136,10 +136,10 @@ ALL_BUCKETS = BucketRange(0, BUCKETS)
 
 
 def bucket_ranges(shards: int) -> list[BucketRange]:
-    """Return each shard's bucket range, dividing the buckets evenly. Raises SpecError."""
+    """Divide the feature ID hash buckets evenly, and return each shard's range. Raises SpecError."""
     if not 1 <= shards <= BUCKETS:
         raise SpecError(
-            f"cannot divide {BUCKETS:,} buckets among {shards} shards; use 1 to {BUCKETS:,} shards"
+            f"cannot divide {BUCKETS:,} hash buckets among {shards} shards; use 1 to {BUCKETS:,} shards"
         )
     edges = [-(-shard * BUCKETS // shards) for shard in range(shards + 1)]
     return [BucketRange(first, end) for first, end in pairwise(edges)]

@@ -47,10 +47,9 @@ class FileProblem:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointState:
-    """The verification result of one checkpoint.
+    """The verification result of one checkpoint. `faults` lists the problems with the checkpoint's files.
 
-    whole: Whether it can be restored, possibly from substitute files. faults: The problems with its own
-        files.
+    `whole` is True if the checkpoint can be restored, possibly by using other files in place of damaged ones.
     """
 
     at: Cursor
@@ -60,10 +59,10 @@ class CheckpointState:
 
 @dataclass(frozen=True, slots=True)
 class StoreVerification:
-    """The result of verifying a store.
+    """The result of verifying a checkpoint store, with problems by file name and checkpoints oldest first.
 
-    files, bytes: The amount read. problems: Sorted by file name. checkpoints: Oldest first.
-    orphans: Harmless unreferenced blocks and bases, which pruning deletes. strangers: Unrelated files.
+    orphans: Data files that no checkpoint uses. They are harmless, and pruning deletes them.
+    strangers: Files that do not belong to the store.
     """
 
     url: str
@@ -89,12 +88,13 @@ def verify(
     only: Cursor | None = None,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> StoreVerification:
-    """Verify every file of a store. This is safe while a writer is active.
+    """Verify every file of a checkpoint store. This is safe while a writer is active.
 
-    deep: Read blocks and bases, instead of only checking that they exist. only: Verify just this checkpoint.
+    deep: Read the data files, instead of only checking that they exist.
+    only: The one checkpoint to verify. Raises NoCheckpointError if it is unknown.
     on_progress: Called with the bytes read so far and the total.
-    Corruption is reported, not raised. Raises StoreUnavailableError, or NoCheckpointError for an unknown
-    `only`.
+
+    Corruption is reported, not raised. Raises StoreUnavailableError.
     """
     catalog = CheckpointCatalog(location)
     inventory = catalog.survey()
@@ -127,10 +127,7 @@ def verify(
 
 @dataclass(slots=True)
 class _Verification:
-    """The state of a running verification.
-
-    problems: The error by file name. follows: The cursor that each block declares as its predecessor.
-    """
+    """A running store verification. `follows` has the model version that each change file builds on."""
 
     location: Location
     inventory: Inventory
@@ -141,7 +138,7 @@ class _Verification:
     follows: dict[tuple[int, Cursor], Cursor] = field(default_factory=dict)
 
     def count_records(self) -> None:
-        """Verify the store's small files, and record the errors in its manifests and snapshots."""
+        """Verify the store's metadata files, and record any errors in its manifests and named snapshots."""
         self.problems |= self.inventory.faults
         for info in (
             *self.inventory.manifest_files.values(),
@@ -157,7 +154,7 @@ class _Verification:
         self._record(SERVING, partial(check_serving_record, self.location))
 
     def read(self, files: dict[str, int]) -> None:
-        """Read and verify blocks and bases, given their sizes by name."""
+        """Read and verify base snapshots and incremental change files. `files` maps names to sizes."""
         done, total = 0, sum(files.values())
         for name, size in sorted(files.items()):
             self._record(name, partial(self._read_one, name))
@@ -186,7 +183,10 @@ class _Verification:
 
         shard, at = shard_of(name), cursor_of(name)
         if shard is None or at is None:
-            raise CorruptFileError(name, "does not have the name of a block or base file")
+            raise CorruptFileError(
+                name,
+                "is not named like a checkpoint data file (a base snapshot or a block of changes)",
+            )
         if name.startswith(BLOCKS):
             self.follows[shard, at] = read_block(self.location, shard, at).follows
         else:
@@ -225,7 +225,6 @@ class _Verification:
 
 
 def _files_of(manifest: Manifest, inventory: Inventory) -> dict[str, int]:
-    """Return the sizes of a checkpoint's existing files, by name."""
     sizes: dict[str, int] = {}
     for chain in manifest.shards:
         for at in chain.blocks:

@@ -1,4 +1,4 @@
-"""The commit protocol, which atomically turns the blocks that shards have written into a checkpoint."""
+"""The commit protocol, which atomically turns the change files that shards have written into a checkpoint."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WrittenEpoch:
-    """A sync epoch whose block files are in the store and ready to be committed as a checkpoint.
+    """Model version `at`, whose change files are in the store and ready to be committed as a checkpoint.
 
-    headers: The block headers of the shards that wrote one. n_bytes: The size of their files.
-    at: The epoch, higher than any earlier checkpoint's. rows: Each table's row count over all shards.
-    worker: The workers' state, or None to keep the previous state. skips: Rolled-back stream ranges.
+    `at` must be higher than in any earlier checkpoint. `n_bytes` is the files' total size.
+    headers: The file header of each shard that wrote a file.
+    worker: The workers' serialized offsets and metrics, or None to keep the previous ones.
+    skips: The stream offset ranges to skip after a rollback.
+    rows: Each table's row count over all shards.
     """
 
     headers: Mapping[int, Block]
@@ -67,7 +69,7 @@ class StoreWriter:
         self._last = restored
 
     def check(self) -> None:
-        """Raise FencedError if a later writer has taken the lease."""
+        """Raise FencedError if another writer has since taken over the checkpoint store's lock."""
         self._lease.check()
 
     @property
@@ -76,14 +78,14 @@ class StoreWriter:
         return self._chains
 
     def commit(self, written: WrittenEpoch) -> Manifest:
-        """Create a checkpoint from the blocks that the shards have written. Safe to retry.
+        """Create a checkpoint from the change files that the shards have written. Safe to retry.
 
-        1. Renew the lease.
-        2. Check that no later writer has taken it.
+        1. Renew the checkpoint store's lock.
+        2. Check that no later writer has taken the lock.
         3. Write the manifest, which makes the checkpoint exist.
 
-        A crash before step 3 leaves unreferenced blocks, which retention deletes. A shard without a new block
-        keeps its chain. Raises FencedError, StoreUnavailableError, or StoreError if the blocks leave a gap.
+        A crash before step 3 leaves unreferenced files, which pruning deletes. A shard without a new file
+        keeps its old ones. Raises FencedError, StoreUnavailableError, or StoreError if the files leave a gap.
         """
         with self._changing:
             chains = self._extended(written.headers)
@@ -112,8 +114,8 @@ class StoreWriter:
         unknown = blocks.keys() - {chain.shard for chain in self._chains}
         if unknown:
             raise StoreError(
-                f"blocks of shards {sorted(unknown)} do not belong to a store of "
-                f"{len(self._chains)} shards"
+                f"cannot commit a checkpoint: shards {sorted(unknown)} wrote changes, but the store has "
+                f"only {len(self._chains)} shards"
             )
         extended = []
         for chain in self._chains:
@@ -123,8 +125,8 @@ class StoreWriter:
                 continue
             if block.follows != chain.cursor:
                 raise StoreError(
-                    f"shard {block.shard}: the block of epoch {block.epoch} follows {block.follows}, "
-                    f"but the store is at {chain.cursor}"
+                    f"cannot commit model version {block.epoch} of shard {block.shard}: its changes "
+                    f"build on {block.follows}, but the store is at {chain.cursor}"
                 )
             blocks_after = (*chain.blocks, block.cursor)
             extended.append(replace(chain, blocks=blocks_after, positions=dict(block.positions)))
@@ -161,7 +163,7 @@ class StoreWriter:
 
 
 def _from_base(chain: ShardChain, base: Cursor) -> ShardChain:
-    """Return a shard's file list with the files up to `base` replaced by the base snapshot at that cursor."""
+    """Return a shard's file list, with a base snapshot replacing all files up to model version `base`."""
     if base not in chain.blocks:
         return chain
     return replace(chain, base=base, blocks=chain.blocks[chain.blocks.index(base) + 1 :])

@@ -171,9 +171,9 @@ class Upstream:
         raise failure
 
     def request_soon(self, method: str, request: object, timeout_s: float) -> Any:
-        """Start a request and return its gRPC future, whose errors error_of() converts.
+        """Start a request and return its gRPC future. Raises NoReplicaError if it cannot be started.
 
-        Always pass the future to settle(). Raises NoReplicaError if the request cannot be started.
+        Always pass the future to settle() afterward. Use error_of() to convert its errors to PredictError.
         """
         self._begin()
         receipt, metadata = self._announce(method)
@@ -280,7 +280,6 @@ class Upstream:
             threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
 
     def _watch(self) -> None:
-        """Track the server's health until the connection is closed."""
         stub: Any = health_pb2_grpc.HealthStub(self._channel)
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():

@@ -65,7 +65,7 @@ def uncertainty(
 
 
 def _gains(dense: Mapping[str, F32], fields: int) -> F64:
-    """Return the Kalman gain of each feature as float64[fields]; see ps.optimizers.Kalman."""
+    """Return each feature's learned step-size multiplier (float64[fields]); see ps.optimizers.Kalman."""
     known = dense.get(GAINS)
     return np.ones(fields) if known is None else 1 + known[1:, 0].astype(np.float64)
 

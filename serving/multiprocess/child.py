@@ -137,10 +137,10 @@ def _obey(
     server: PredictServer,
     written: queue.SimpleQueue[str | None],
 ) -> None:
-    """Handle the parent's messages until Stop. Raises ServerStartError, or EOFError or OSError if it dies.
+    """Handle the parent process's messages until Stop. Raises EOFError or OSError if the parent dies.
 
-    The server starts listening only once it has a model. Otherwise Linux would route connections to this
-    process before it can serve them.
+    The server starts listening only once it has a model, which may raise ServerStartError. Otherwise Linux
+    would route connections to this process before it can serve them.
     """
     rows, files = AttachedRows(), dict[int, int]()
     while True:

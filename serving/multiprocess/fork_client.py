@@ -44,10 +44,7 @@ class ForkClient:
         return None if process is None or process.poll() is not None else process.pid
 
     def fork(self, end: socket.socket) -> int:
-        """Fork a request-serving process that uses the channel socket `end`, and return its process ID.
-
-        Raises ServerStartError on failure.
-        """
+        """Fork a serving process that uses the socket `end`, and return its PID. Raises ServerStartError."""
         with self._requesting:
             channel = self._channel or self._begin()
             hangs = threading.Timer(_HUNG_S, self._kill)

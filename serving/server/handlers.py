@@ -144,7 +144,7 @@ class ModelHandlers:
         return self._predictor.replica.model
 
     def register_models(self, models: Collection[ModelHandlers]) -> None:
-        """Register all of the server's models, so that this one also accepts the others' request columns."""
+        """Register all models on this server, so that a request may include any model's input columns."""
         columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
         self._rules = replace(self._rules, also=frozenset(columns - self._rules.fields.keys()))
         self._served = ", ".join(repr(one.name) for one in models)
@@ -338,7 +338,6 @@ def _feature_message(field: InputField) -> pb.Feature:
 
 
 def _check_waits(caller: Caller) -> None:
-    """Raise TooLateError if the client is no longer waiting for the response."""
     if not caller.is_active():
         raise TooLateError
 

@@ -25,8 +25,8 @@ class Part:
     def __post_init__(self) -> None:
         if not 1 <= self.number <= self.of <= BUCKETS:
             raise ConfigError(
-                f"there is no part {self}; the valid parts are 1/{self.of} to {self.of}/{self.of}, and "
-                f"a model has at most {BUCKETS:,} parts"
+                f"there is no part {self} of the model; use 1/{self.of} to {self.of}/{self.of}, and "
+                f"split a model into at most {BUCKETS:,} parts"
             )
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Rules for which versions of a model's partitions may be combined in one response."""
+"""Rules for which model versions one response may combine when a model is split across servers."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ class OneVersion:
 
 
 class SpreadingVersions:
-    """A rule that lets the partitions of a model in training differ in version, unless one missed a rollback.
+    """A rule that lets the parts of a split model serve different versions, unless one missed a rollback.
 
-    A rollback or failover raises a shard's generation number. A partition that stays at an older generation
-    for `spreading_s` is rejected. Versions with different shard counts are not compared.
+    A rollback or failover raises a shard's leadership number. A part that stays at an older number for
+    `spreading_s` is rejected. Versions with different shard counts are not compared.
     """
 
     def __init__(self, model: str, clock: Clock, spreading_s: float = SPREADING_S) -> None:

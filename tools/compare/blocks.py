@@ -118,7 +118,7 @@ class BlockSums:
                 self._double()
 
     def blocks(self) -> Blocks:
-        """Return the sums so far, without trailing empty blocks."""
+        """Return the loss and prediction sums for each block of records, without trailing empty blocks."""
         n = int(np.flatnonzero(self._sums.examples)[-1]) + 1 if self._sums.examples.any() else 0
         settled = [self._sums.settled(row) for row in range(n)]
         if self._of_numbers:

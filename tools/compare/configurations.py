@@ -111,7 +111,7 @@ def name_of(changes: Mapping[KeyPath, Any]) -> str:
 def settings_of(
     contenders: Sequence[JobVariant], *, max_examples: int | None, keep_going: bool
 ) -> list[TrialConfig]:
-    """Build each job variant's plan. Raises SourceError, or JobFileError if their data settings differ."""
+    """Resolve each job variant's settings. Raises SourceError, or JobFileError if their data differs."""
     found: list[TrialConfig] = []
     first: LoadedJob | None = None
     for trial in contenders:
@@ -155,7 +155,7 @@ def _loaded(trial: JobVariant) -> LoadedJob:
 
 
 def _comparable(job: LoadedJob) -> tuple[LoadedJob, list[str]]:
-    """Return the job without its live stage and warm start, and a warning for each removal."""
+    """Remove a job's live stream and warm start. Return the job, and a warning for each removal."""
     settings, reported = job.settings, []
     if settings.stages is not None:
         settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})

@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 
 class Compile(NamedTuple):
-    """A request to compile the training kernels of these plans."""
+    """A request to compile the training kernels that these job configurations need."""
 
     plans: Sequence[Plan]
 
 
 class Learn(NamedTuple):
-    """A request to run these trials and, if `hashed`, to compute their digests."""
+    """A request to run these trials and, if `hashed` is True, to hash each trained model's state."""
 
     trials: Sequence[Trial]
     hashed: bool

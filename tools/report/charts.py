@@ -156,7 +156,6 @@ def _chart(label: str, spec: dict[str, Any] | None) -> str:
 
 
 def _format(value_format: str) -> dict[str, Any]:
-    """Parse a format string into its forced sign, decimals and unit."""
     found = _FORMAT.fullmatch(value_format)
     if found is None:
         raise ValueError(

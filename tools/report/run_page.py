@@ -38,7 +38,7 @@ def run_page(
     tiles: tuple[Tile, ...] | None = None,
     plots: tuple[Plot, ...] | None = None,
 ) -> Page:
-    """Build a run's report, listing the numeric values in `found`. The other arguments override the defaults."""
+    """Build a training run's report. `found` holds the metrics to list; other arguments override defaults."""
     return Page(
         title=title or run.name,
         subtitle=subtitle or _subtitle(run),

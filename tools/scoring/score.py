@@ -104,7 +104,7 @@ def _rows(
     scorer: Scorer,
     keep: Sequence[str],
 ) -> tuple[I64, dict[str, list[Any]]]:
-    """Score a chunk. Return the record of each output row, ascending, and the rows by column."""
+    """Score a chunk. Return each output row's input record number (ascending), and the output columns."""
     # For each output row: its record, the chunk's row, its item, and why it has no prediction.
     found: list[tuple[int, int | None, int | None, str | None]] = []
     predicted: dict[int, list[str]] = {}

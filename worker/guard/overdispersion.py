@@ -25,8 +25,9 @@ _LEAST_EXAMPLES = 10.0
 class Overdispersion:
     """A running estimate of the examples per visitor (`size`), as the variance-to-mean ratio of counts.
 
-    The median difference between neighboring windows ignores seasons and jumps, but misses long or heavy
-    visits. A mean over half an hour captures those, and is capped at _MOST times the median.
+    It is the larger of two estimates. The median difference between neighboring time windows ignores
+    seasonality and jumps, but misses long or heavy visits. A half-hour mean captures those, and is capped at
+    _MOST times the median.
     """
 
     def __init__(self) -> None:
@@ -39,7 +40,7 @@ class Overdispersion:
         return float(max(1.0, median, squares / by_chance if by_chance else 1.0))
 
     def count(self, examples: float, before: F64) -> None:
-        """Add a good window's example count. `before` is float64[12]: earlier counts, newest first, or NaN."""
+        """Add a normal time window's example count. `before` has the last 12 (or NaN), newest first."""
         median, windows, *means = self.state.tolist()
         both = examples + before[0]
         if both >= _LEAST_EXAMPLES:

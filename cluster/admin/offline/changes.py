@@ -156,7 +156,6 @@ def export(
 
 
 def _check_destination(source: Location, destination: Location) -> None:
-    """Raise SpecError if the export destination is inside the source store or contains other files."""
     if destination.is_within(source):
         raise SpecError(f"{destination.url} lies in a store; export to a new folder outside of it")
     names = [info.name for info in destination.list()]

@@ -150,7 +150,7 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
 def _checked(
     job: CoordinatorContext, epoch: int, skips: Skips
 ) -> tuple[CheckpointStore, Manifest, Skips]:
-    """Validate a rollback, and return the store, the target checkpoint and the new skip ranges."""
+    """Validate a rollback. Return the store, the target checkpoint and the offset ranges to skip."""
     store = job.store.checkpoints("rollback")
     target = store.manifest_of(epoch)
     changed = differences(target.description, describe(job.layout.specs))

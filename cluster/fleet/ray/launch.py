@@ -120,7 +120,7 @@ class _Launch:
     clock: Clock
 
     def attach(self) -> ClusterRun | None:
-        """Attach to the job if it is running, else return None. Raises JobRunningError if it differs."""
+        """Attach to the running job, or return None. Raises JobRunningError if its settings differ."""
         from trilith.cluster.fleet.ray.actors import find_coordinator
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
@@ -133,7 +133,7 @@ class _Launch:
             return None
 
         def ask(method: str, otherwise: object = None) -> Any:
-            """Call the coordinator, or return `otherwise` if its release lacks the method."""
+            """Call a coordinator method, or return `otherwise` if its Trilith version lacks it."""
             return (
                 call("the coordinator", handle, method, _CALL_TIMEOUT_S)
                 if hasattr(handle, method)

@@ -140,12 +140,12 @@ class RayTasks:
         return _Attempt(task, number, remote.remote(expected, task), now_s)
 
     def _poll(self, attempt: _Attempt[R], now_s: float, *, has_news: bool) -> None:
-        """Take an attempt's next heartbeat. Raises _LostError, or the error of the task itself."""
+        """Read a Ray task's next heartbeat. Raises the task's error, or _LostError if a retry may help."""
         if attempt.last.is_last:
             return
         if not has_news:
             if now_s - attempt.heard_s > self._timeout_s:
-                raise _LostError(f"no heartbeat for {self._timeout_s:g} s")
+                raise _LostError(f"the Ray task sent no heartbeat for {self._timeout_s:g} s")
             return
         try:
             attempt.last = ray.get(next(attempt.heartbeats), timeout=self._timeout_s)
@@ -206,5 +206,8 @@ def _open(expected: _Expected, task: StoreTask[R]) -> Location:
     location = open_location(expected.url)
     # Otherwise missing files would be mistaken for a damaged checkpoint.
     if read_identity(location) != expected.identity:
-        raise StoreUnavailableError(f"node {node} cannot find the job's store at {location.url}")
+        raise StoreUnavailableError(
+            f"node {node} cannot find the job's checkpoint store at {location.url}; use a store that "
+            "every node can reach"
+        )
     return location

@@ -216,7 +216,6 @@ class _Table:
 
 
 def _column(field: Any, arrow: Any, mode: str) -> Column:
-    """Convert a field of the log's schema to a Column, under the table's column mapping `mode`."""
     kind, about = field["type"], field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):

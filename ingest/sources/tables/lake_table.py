@@ -71,7 +71,7 @@ class Commit:
 
     @property
     def only_copies(self) -> bool:
-        """Whether every added row is an unchanged row of a removed file."""
+        """Whether the commit only moves existing rows to new files, without inserting or changing any."""
         return self.inserted == 0 and self.updated == 0
 
     @property

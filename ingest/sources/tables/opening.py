@@ -133,7 +133,6 @@ def _explained(shown: str, extra: str, secrets: Sequence[str]) -> Iterator[None]
 
 
 def _holds_only_iceberg_data(filesystem: Any, root: str) -> bool:
-    """Return whether a folder holds the data files of an Iceberg table but not its metadata."""
     data = f"{root}/{ICEBERG_DATA}"
     if not filesystem.isdir(data) or len(filesystem.ls(root, detail=False)) != 1:
         return False
