@@ -49,7 +49,7 @@ def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
 
 
 def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
-    """Compare a model with the baseline, in total and over the latest half of the examples if known."""
+    """Judge whether a model beats a constant prediction, overall and on the latest half of the examples."""
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
     if total.share_of_baseline is None:
@@ -133,7 +133,7 @@ def _compared(metrics: MetricSummary) -> str:
 
 
 def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
-    """Return a sentence about miscalibration, or "" if the model is calibrated."""
+    """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
     if metrics.errors is not None and metrics.click_rate is not None:
         mean, label = metrics.mean_prediction or 0.0, metrics.click_rate
         if abs(mean - label) <= _CALIBRATED_WITHIN * metrics.errors.of_baseline(label):
@@ -171,7 +171,7 @@ def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
 
 
 def label_row(found: Mapping[str, Any]) -> tuple[str, ...]:
-    """Format one label's metrics in the order of HEADINGS."""
+    """Format one label's quality metrics as a table row, with the columns in HEADINGS."""
     count = f"{found['examples']:,}"
     if "rmse" in found:
         names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StoredModel:
-    """A model loaded from a checkpoint: a serving replica with its weights, and the matching job plan."""
+    """A model loaded from a checkpoint: a serving replica with the weights, and the job's configuration."""
 
     plan: Plan
     manifest: Manifest
@@ -97,7 +97,7 @@ def load_checkpoint(
     notify: Callable[[str], None],
     buckets: BucketRange = ALL_BUCKETS,
 ) -> None:
-    """Replace a replica's weights with those of a checkpoint. Pass a plan returned by Plan.fitted()."""
+    """Load a checkpoint's weights into a replica. `plan` is the job configuration from Plan.fitted()."""
     specs = _specs_for(plan, location, manifest)
     damaged: set[str] = set()
     source = manifest
@@ -116,7 +116,7 @@ def load_checkpoint(
 
 
 def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
-    """Return the plan's shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
+    """Return the job's shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
     specs = plan.shards
     if len(specs) != len(manifest.shards):
         specs = spread(specs, len(manifest.shards))

@@ -104,7 +104,7 @@ def unique_facts(plan: Plan) -> str:
 
 
 def model_facts(plan: Plan, model: ModelOptions) -> str:
-    """Return the model kind, with a hint if another kind suits the features better."""
+    """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
     features = plan.examples.features
     if not model.predicts or model.has_layers:
         return model.kind
@@ -116,7 +116,7 @@ def model_facts(plan: Plan, model: ModelOptions) -> str:
 
 
 def statistics_facts(plan: Plan) -> str:
-    """Describe the time windows of the job's count features, or suggest enabling them if the job has slates."""
+    """Describe the windows of the real-time count features, or suggest them to a ranking job with none."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
         windows = ", ".join(map(format_duration, statistics.windows_s))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class FeatureSlots:
     """The order of a model's features, and the slot (ID namespace) of each feature.
 
-    `order` lists job file indices in model order. `slots` is in job file order, and is 0 for dense inputs.
+    `order` lists the features' indices in the job file. `slots` has one per feature, 0 for a dense input.
     """
 
     order: tuple[int, ...]

@@ -35,9 +35,7 @@ class AdminSection:
 
 @section
 class StatusPageSection:
-    """The job's read-only status page, with Prometheus metrics at `/metrics`. A non-loopback address requires
-    `tokens`.
-    """
+    """The job's read-only status page and Prometheus `/metrics`. A non-loopback address requires `tokens`."""
 
     # Parsed from `listen`, as in AdminSection.
     host: str = "127.0.0.1"

@@ -57,9 +57,9 @@ def shard_specs(
     errors: ErrorLocations,
     learned: TrainedModel | None = None,
 ) -> tuple[ShardSpec, ...]:
-    """Return one specification per shard. Raises JobFileError.
+    """Return the tables and dense variables that each shard holds. Raises JobFileError.
 
-    learned: The store's model. The slots of features that were removed from the job stay reserved.
+    learned: The model in the checkpoint store. The ID namespaces of its removed features stay reserved.
     """
     settings = job.settings
     _check_tables(job, features, errors)
@@ -160,7 +160,7 @@ def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations)
 
 
 def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Features) -> TableSpec:
-    """Add the slots of removed features to a table, so that their embeddings are kept until they expire."""
+    """Keep removed features' ID namespaces in a table, so that their embeddings stay until they expire."""
     if learned is None or not reserved:
         return table
     known = {policy.slot for policy in table.slots}
@@ -229,7 +229,7 @@ def _table_spec(
 def _check_uncertainty(
     job: LoadedJob, model: Model, optimizer: Optimizer, errors: ErrorLocations
 ) -> None:
-    """Reject serve.uncertainty for models that cannot estimate it."""
+    """Report a job file error if serve.uncertainty is set but the model cannot estimate uncertainty."""
     path = ("serve", "uncertainty")
     loss = Defaults(job).loss
     if loss.heads or loss.of_numbers:

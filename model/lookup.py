@@ -28,9 +28,9 @@ class LookupBuilder:
         self._reserve(1)
 
     def build(self, batch: Batch) -> dict[str, Lookup]:
-        """Return a newly allocated Lookup for every table.
+        """Deduplicate a batch's feature IDs, and return a new Lookup for each embedding table.
 
-        Unique fids are ordered by first occurrence, feature by feature, so the order is deterministic.
+        The unique IDs are ordered by first occurrence, feature by feature, so the order is deterministic.
         """
         return {
             table: self._build(names, [batch.columns[name].fids for name in names])

@@ -53,11 +53,11 @@ class Coefficients(NamedTuple):
 
 @dataclass(frozen=True)
 class PlattScaling:
-    """Platt scaling with a separate offset and slope for each segment of the traffic.
+    """Platt scaling (calibration) with a separate offset and slope for each segment of the traffic.
 
     feature: The feature whose values define the segments, or None for a single segment.
     fids: The sorted feature IDs that have their own segment. All other IDs share segment 0.
-    memory: The approximate number of recent positives that each segment is fitted to.
+    memory: The approximate number of recent positive examples that each segment is fitted to.
     """
 
     feature: str | None = None
@@ -181,7 +181,7 @@ class ScaledModel:
         return self.inner.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the wrapped model's shapes, plus the Platt scaling variable."""
+        """Return the shapes of the wrapped model's dense variables and of the Platt scaling parameters."""
         return {**self.inner.dense_shapes(), SCALING: self.scaling.dense_shape()}
 
     def forward(self, inputs: Inputs) -> F32:
@@ -225,7 +225,7 @@ class ScaledModel:
         return logits.scaled(factor, offset)
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Return the wrapped model's gradients, plus the batch's update to the Platt scaling."""
+        """Return the wrapped model's gradients, plus this batch's update to the calibration parameters."""
         inputs, logits = self._pending.take()
         found = self.inner.backward(dlogits)
         observed = self.scaling.observed(inputs.batch, logits, inputs.dense[SCALING])
@@ -233,7 +233,7 @@ class ScaledModel:
 
 
 class ScaledLayers(ScaledModel):
-    """Platt scaling for a factorization machine with dense layers. The per-example learner updates it."""
+    """Platt scaling (calibration) for a factorization machine with dense layers, trained per example."""
 
     def __init__(self, model: LayeredModel, scaling: PlattScaling) -> None:
         super().__init__(model, scaling)
@@ -247,7 +247,7 @@ class ScaledLayers(ScaledModel):
 
 
 def scaled(make_model: Callable[[], Model], scaling: PlattScaling) -> ScaledModel:
-    """Create a model and wrap it with Platt scaling. A LayeredModel remains one."""
+    """Create a model wrapped with Platt scaling. If the model is a LayeredModel, so is the wrapper."""
     model = make_model()
     if isinstance(model, LayeredModel):
         return ScaledLayers(model, scaling)

@@ -1,4 +1,4 @@
-"""A shard's training progress, which is all of its state except the parameters."""
+"""A shard's training progress, such as its model version and the stream offsets that it has trained on."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _LAST_SECOND = (1 << 32) - 1
 
 @dataclass(slots=True)
 class Progress:
-    """A shard's sync epoch, generation, stream offsets, partition owners, event clock and push counts.
+    """A shard's training progress: its model version, fencing tokens, stream offsets and latest event time.
 
-    follows: The cursor that the next block of changes builds on, if that is not the preceding sync epoch.
-    ingest_us: When the oldest example of the current sync epoch was read. records: The sum of the offsets.
+    follows: The model version that the next update builds on, if that is not the preceding version.
+    ingest_us: When the oldest example of the version in progress was read. records: The sum of the offsets.
     """
 
     generation: int
@@ -40,11 +40,11 @@ class Progress:
 
     @property
     def cursor(self) -> Cursor:
-        """The number and generation of the last sync epoch that the shard finished or applied."""
+        """The last model version that the shard finished or applied, with the leader's fencing token."""
         return Cursor(self.epoch, self.generation)
 
     def now_s(self, event_ts_us: int) -> int:
-        """Return the event clock after seeing event_ts_us, in the 32-bit seconds that rows store."""
+        """Return the latest event time seen, including `event_ts_us`, as seconds that fit in 32 bits."""
         return min(max(self.event_ts_us, event_ts_us) // _MICROSECONDS, _LAST_SECOND)
 
     def is_applied(self, spans: Spans, generation: int) -> bool:
@@ -68,7 +68,7 @@ class Progress:
         return not any(is_next)
 
     def _is_next(self, span: Span) -> bool:
-        """Return True if an offset range comes next, False if it was applied, or raise on a gap."""
+        """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
         reached = self.positions.get(span.partition)
         if reached is None or span.begin == reached < span.end:
             return True
@@ -79,7 +79,7 @@ class Progress:
     def advance(
         self, spans: Spans, generation: int, event_ts_us: int, ingest_us: int | None
     ) -> None:
-        """Advance the stream offsets and the event clock past a batch that has been applied."""
+        """Advance the stream offsets and the latest event time past a batch that has been applied."""
         for span in spans:
             self.owners[span.partition] = generation
             before = self.positions.get(span.partition, 0)
@@ -95,15 +95,17 @@ class Progress:
             self.owners[partition] = max(generation, self.owners.get(partition, generation))
 
     def begin_epoch(self, epoch: int | None) -> Cursor | None:
-        """Advance the sync epoch number. Return the preceding cursor, or None if the epochs are consecutive."""
+        """Advance the model version. Return the version it builds on, or None if that is simply one less."""
         before = self.cursor
         if epoch is not None and epoch <= before.epoch:
-            raise SpecError(f"epoch {epoch} cannot be sealed after epoch {before.epoch}")
+            raise SpecError(
+                f"cannot publish model version {epoch}: it must be higher than version {before.epoch}"
+            )
         self.epoch = before.epoch + 1 if epoch is None else epoch
         return self.follows or (before if self.epoch > before.epoch + 1 else None)
 
     def follow(self, block: Block) -> None:
-        """Copy the training progress that is recorded in a block of changes from the shard's leader."""
+        """Copy the training progress from a model update that the shard's leader published."""
         self.generation = block.generation
         self.epoch = block.epoch
         self.follows = None
@@ -116,7 +118,7 @@ class Progress:
         self.pushes_repeated = block.pushes_repeated
 
     def promote(self, generation: int, epoch: int, follows: Cursor) -> None:
-        """Adopt a new generation. Shard.promote has validated the arguments."""
+        """Record the shard's promotion to leader, with its new fencing token and model version."""
         self.generation = generation
         self.epoch = epoch
         self.follows = follows

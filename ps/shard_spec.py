@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class ShardSpec:
     """The tables and dense variables that one shard of a model holds.
 
-    model: The configuration's fingerprint. Blocks with another fingerprint are rejected.
-    seed: Determines every initial value, together with names and fids.
-    features: Optional descriptions of the slots and dense variables, which are saved in the store.
+    model: The model configuration's fingerprint. Updates with another fingerprint are rejected.
+    seed: Determines every initial weight, together with the names and feature IDs.
+    features: Optional descriptions of the features and dense variables, which are saved in checkpoints.
     """
 
     model: str

@@ -28,7 +28,7 @@ _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
 class ServedFeatures(NamedTuple):
-    """A request's features as the model saw them, including statistics, histories and attributes."""
+    """A request's model inputs, including the counts, histories and attributes that the server added."""
 
     spec: FeatureSpec
     batch: Batch
@@ -160,7 +160,7 @@ def _text(tag: bytes, text: str) -> bytes:
 
 
 def _rest_of(prediction: Prediction) -> bytes:
-    """Serialize the response fields that only a few models use."""
+    """Serialize the optional fields of a PredictResponse, which only some models set."""
     rest = pb.PredictResponse(
         loss="" if prediction.loss == LOGISTIC.name else prediction.loss,
         heads=[
@@ -195,7 +195,7 @@ def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
 
 
 def prediction_of(response: pb.PredictResponse) -> Prediction:
-    """Convert a PredictResponse to a Prediction. Responses omit ShardVersion.sealed_us, so it is set to 0."""
+    """Convert a protobuf PredictResponse to a Prediction. The missing ShardVersion.sealed_us is set to 0."""
     count = len(response.probabilities)
     return Prediction(
         probabilities=np.fromiter(response.probabilities, dtype=np.float32, count=count),

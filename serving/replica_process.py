@@ -116,7 +116,8 @@ class ReplicaProcess:
         if part is not None:
             if access is None:
                 raise ValueError(
-                    "a replica that holds one part of the model needs `access` credentials for its peers"
+                    "`access` is required when `part` is set, because replicas that split a model call "
+                    "each other"
                 )
             self._exchange = PartExchange(self.replica, part, access, config, clock, node_ip)
         weights = None if self._exchange is None else self._exchange.weights
@@ -169,7 +170,7 @@ class ReplicaProcess:
 
     @property
     def awaits_live(self) -> bool:
-        """Whether the model that should get the main traffic comes from another job and is still loading."""
+        """Whether the server is still loading another job's model that is to become its main model."""
         return self._models is not None and self._models.awaits_live
 
     @property
@@ -183,7 +184,7 @@ class ReplicaProcess:
         return self._notice_s + self._config.grace_s + _STOP_S
 
     def start(self) -> None:
-        """Start listening, sending heartbeats and following the leaders. Raises ServerStartError."""
+        """Start serving, sending heartbeats and fetching model updates. Raises ServerStartError."""
         start = start_with_port_fallback if self._any_port else start_server
         server = start(self._predictor, self._clock, self._config, self._impressions)
         self._is_listening = True
@@ -194,7 +195,7 @@ class ReplicaProcess:
         self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
 
     def start_when_ready(self) -> None:
-        """Start now and listen once the replica is ready. Any failure is reported in heartbeats."""
+        """Start the replica, and accept connections once its model is loaded. Heartbeats report errors."""
         self.start_without_listening()
         thread = threading.Thread(target=self._listen_ready, name="replica-open", daemon=True)
         self.replica.when_ready(thread.start)
@@ -314,7 +315,7 @@ class ReplicaProcess:
             self._exchange.turn_to(desired.rows_at, publishing=desired.publishing)
 
     def _beat(self) -> DesiredReplicaState | None:
-        """Send a heartbeat and return the desired state, or None if the coordinator is unreachable."""
+        """Send a heartbeat, and return the coordinator's instructions, or None if the call fails."""
         try:
             desired = self._coordination.replica_heartbeat(self.hello())
         except JobBusyError as error:
@@ -352,7 +353,7 @@ class ReplicaProcess:
         self._ended.set()
 
     def nudge(self) -> None:
-        """Send a heartbeat now to fetch the new desired state. Thread-safe."""
+        """Send a heartbeat now, to fetch the coordinator's latest instructions. Thread-safe."""
         with self._changed:
             self._due = True
             self._changed.notify_all()

@@ -143,11 +143,11 @@ class BatchLoop:
         *,
         only_uneven: bool = False,
     ) -> bool:
-        """Train until the partitions end (return True) or an interruption occurs (return False).
+        """Train until the stream partitions end (return True) or training is interrupted (return False).
 
-        Call this once after each take_up(). With `only_uneven`, it only brings lagging shards up to date.
-        Shard errors propagate, and read errors propagate after all earlier batches are trained on. Raises
-        UnusableDataError if too many records are unusable.
+        Call this once after each take_up(). Shard errors propagate, and read errors propagate after all
+        earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
+        only_uneven: Train only on the records that some shards have applied and others have not.
         """
         own, is_left = stream.assignment, threading.Event()
 
@@ -199,7 +199,7 @@ class BatchLoop:
     def _alignment(
         self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
     ) -> Alignment | None:
-        """Create the event-time alignment with other workers, or return None if none is needed."""
+        """Return a helper that keeps the workers in step by event time, or None if none is needed."""
         shard = client.shards[0]
         if not 0 < len(own.partitions) < own.partitions_in_job or not isinstance(
             shard, AligningShard
@@ -279,7 +279,6 @@ class BatchLoop:
         return False
 
     def _read(self, ahead: Prefetcher[Ready], learner: Learner) -> Ready | None:
-        """Return the next batch, or None. Does not wait if the learner has a batch to compute."""
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
         ready = ahead.next_within(0.0 if learner.has_next else _QUIET_S)
@@ -288,7 +287,7 @@ class BatchLoop:
 
 
 def _finish(stream: AssignedStream, learner: Learner) -> None:
-    """Train on all offered batches and wait for their pushes."""
+    """Train on all queued batches, and wait until the shards have applied their gradients."""
     while learner.has_next:
         learner.advance()
         stream.account(learner.collect())

@@ -1,4 +1,4 @@
-"""The heartbeat that a worker sends to the coordinator, and the desired state that it gets back.
+"""The heartbeat that a worker sends to the coordinator, and the instructions that it gets back.
 
 Both messages carry state, not events, so the next heartbeat makes up for a lost message or a restart on
 either side. Between processes, only the changes are sent (worker.heartbeat_deltas).
@@ -103,11 +103,11 @@ class DesiredWorkerState:
 
 
 class WorkerCoordination(Protocol):
-    """The coordinator's interface for workers.
+    """The coordinator methods that workers call.
 
-    Raises JobBusyError if it is temporarily unreachable. The worker then keeps its last desired state.
+    They raise JobBusyError if the coordinator is unreachable. The worker then keeps its last instructions.
     """
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
-        """Send a heartbeat and return the worker's desired state."""
+        """Send a worker's status to the coordinator, and return the coordinator's instructions."""
         ...

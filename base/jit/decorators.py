@@ -75,8 +75,7 @@ def _tie_cache_to_folders(dispatcher: Any, fn: Callable[..., Any]) -> None:
 def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
     """Cache compiled code in numba's default location, or else in a temporary directory if possible.
 
-    numba raises if neither the source directory nor the user's cache is writable, as in a read-only
-    container.
+    numba raises if it can write to neither the source directory nor the user's cache, as in some containers.
     """
     try:
         dispatcher.enable_caching()

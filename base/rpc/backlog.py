@@ -56,7 +56,7 @@ class Backlog:
     def responded(self) -> None:
         """Record a completed response. Do not call this for a call that its client abandoned.
 
-        If the queue was empty, the response counts as taking no time, so that a high estimate decays.
+        If the queue was empty, the response counts as taking no time, which lowers the estimated delay.
         """
         now_s = self._clock.monotonic_s()
         with self._lock:

@@ -41,10 +41,9 @@ STATUSES: Mapping[str, HTTPStatus] = {
 
 
 class HttpError(PsError):
-    """An error response to an HTTP request.
+    """An error response to an HTTP request. `code` is a gRPC status name, which determines the HTTP status.
 
-    code: A gRPC status name. retry_after_s: When to retry, if known. status: Overrides the code's HTTP
-        status.
+    `status` overrides that HTTP status, and `retry_after_s` says when to retry, if known.
     """
 
     def __init__(

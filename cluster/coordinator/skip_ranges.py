@@ -70,7 +70,7 @@ def _learned_of(manifest: Manifest, skips: Skips, passes: int) -> Skips:
 
 
 def _newest_before(manifests: Iterable[Manifest], skips: Skips, passes: int) -> int | None:
-    """Return the epoch of the newest checkpoint that trained on none of these ranges, or None."""
+    """Return the number of the newest checkpoint that trained on no record in `skips`, or None."""
     before = (one.at.epoch for one in manifests if not _learned_of(one, skips, passes))
     return max(before, default=None)
 

@@ -145,7 +145,7 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:
-    """Return the age of the oldest weights if they are stale, else None."""
+    """Return the age in seconds of the stalest replica's weights, or None if no replica is stale."""
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not is_own_model_live(status):
         return None

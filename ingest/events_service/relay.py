@@ -86,12 +86,12 @@ class _Connection:
 
 
 class EventsRelay:
-    """A client that retries each append until a service has stored it exactly once. Thread-safe."""
+    """A thread-safe client of the events service that retries each append until it is stored exactly once."""
 
     def __init__(
         self, section: EventsServiceSection, clock: Clock, target: str | None = None
     ) -> None:
-        """Create the relay. `target` defaults to the address published by the service, then to events.listen."""
+        """Create the client. `target` defaults to the events service's published address or events.listen."""
         self._section = section
         self._clock = clock
         self._target = target
@@ -104,9 +104,9 @@ class EventsRelay:
     def append(
         self, request: pb.AppendRequest, timeout_s: float, token: str | None = None
     ) -> pb.AppendResponse:
-        """Send an append request, assigning a producer if it has none. `token` defaults to the job's own.
+        """Send records to the events service, setting a producer ID if the request has none.
 
-        Raises RelayError, or SpecError for unusable TLS or token files.
+        `token` defaults to the job's own. Raises RelayError, or SpecError for unusable TLS or token files.
         """
         if request.producer:
             return self._send(request, timeout_s, token)

@@ -23,9 +23,9 @@ class JoinStatus:
 
 
 class JoinWatch:
-    """A stall detector that the joiner's thread updates between steps and other threads read.
+    """A stall detector for the joiner, which joins impressions with user actions. Any thread may read it.
 
-    A joiner is stalled if one step takes too long, or if its watermark stops while impressions wait.
+    The joiner stalls if a step takes too long, or if its event-time watermark stops while impressions wait.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -38,21 +38,19 @@ class JoinWatch:
         self._stepped_s = self._held_back_s = 0.0
 
     def begin(self, timeout_s: float) -> None:
-        """Record that joining has started. A watermark that is unchanged for `timeout_s` is a stall."""
+        """Record that joining has started. It stalls if event time does not advance for `timeout_s`."""
         self._fault, self._timeout_s = "", timeout_s
         self._moved_s = self._stepped_s = self._clock.monotonic_s()
 
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
-        """Record a completed joiner step. `held_back_s` is an expected watermark delay that extends the
-        timeout.
-        """
+        """Record a completed join step. `held_back_s` extends the stall timeout by an expected delay."""
         self._held_back_s = held_back_s
         self._counts, self._stepped_s = counts, self._clock.monotonic_s()
         if watermark_us != self._watermark_us or not counts.waiting:
             self._watermark_us, self._moved_s = watermark_us, self._stepped_s
 
     def fail(self, fault: str) -> None:
-        """Record that joining has stopped with an error, until the next begin()."""
+        """Record that joining has stopped with an error. The next begin() clears the error."""
         self._fault, self._moved_s = fault, None
 
     @property

@@ -66,7 +66,7 @@ class Shape:
     others: Sequence[Shape] = ()
 
     def has(self, name: str) -> bool:
-        """Return whether a dotted column such as "user.id" can exist, here or in an alternative shape."""
+        """Return whether the schema allows a nested column such as "user.id", in any of its variants."""
         first, dot, rest = name.partition(".")
         inner = self.members.get(first)
         if self.is_open or (inner is not None and (not dot or inner.has(rest))):

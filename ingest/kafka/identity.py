@@ -16,9 +16,9 @@ _EVERY_S, _CALL_TIMEOUT_S = 1.0, 10.0
 
 
 class TopicIdentity:
-    """A non-blocking, thread-safe monitor of a topic's ID, which brokers have since Kafka 2.8.
+    """A non-blocking, thread-safe monitor that detects a recreated Kafka topic by its ID (Kafka 2.8+).
 
-    is_another, responded_s: Whether the ID has changed, and when the broker last responded.
+    `is_another` is True if the ID has changed. `responded_s` is the time of the broker's last response.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock) -> None:
@@ -34,11 +34,11 @@ class TopicIdentity:
 
     @property
     def is_known(self) -> bool:
-        """Whether the broker has reported the ID."""
+        """Whether the Kafka broker has reported the topic's unique ID yet."""
         return self._id is not None
 
     def look(self) -> None:
-        """Process the broker's last response, and send a new request if one is due."""
+        """Check the broker's last reply for a changed topic ID, and request the ID again if it is time."""
         with self._lock:
             if self._requested is not None and self._requested.done():
                 # Ignore errors here, because the consumer reports problems with the topic.

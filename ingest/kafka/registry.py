@@ -64,7 +64,7 @@ class Registry:
 
 
 class Schema(NamedTuple):
-    """A writer schema of `kind` avro, protobuf or json, with the texts of its references by name."""
+    """A schema from the registry (Avro, Protobuf or JSON), with the text of each schema that it imports."""
 
     kind: str
     text: str
@@ -124,9 +124,7 @@ class RegistryClient:
         return Schema(kind, self._text(found), self._references(found, schema_id, context))
 
     def _context(self, schema_id: SchemaId) -> str:
-        """Return the registry context (a namespace prefix such as ":.eu:") of a schema ID, or "" for the
-        default.
-        """
+        """Return a schema ID's registry context (a namespace such as ":.eu:"), or "" for the default."""
         subjects = self._optional(
             self._client.get_subjects_by_schema_id, schema_id, self._subject, deleted=True
         )
@@ -146,8 +144,8 @@ class RegistryClient:
             )
             if found is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
-                    f"{self._registry} does not give all that schema {schema_id} refers to, such as version "
-                    f"{one.version} of {subject}; register it again",
+                    f"{self._registry} did not return every schema that schema {schema_id} refers to, "
+                    f"such as version {one.version} of {subject}; register the missing schema again",
                     is_transient=False,
                 )
             texts[one.name] = self._text(found.schema)

@@ -48,13 +48,13 @@ class UnusableMessage(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """Whether the rejection is permanent. Schemas never change, but new ones may be registered."""
+        """Whether this Kafka message can never be decoded, even if more schemas are registered."""
         return self.reason != _UNKNOWN
 
 
 @dataclass(slots=True)
 class _Request:
-    """A request to the schema registry, with its start time. `again_s` is when to retry it after a failure."""
+    """A request to the schema registry, with its start time. If it failed, `again_s` is the time to retry."""
 
     response: Future[Any]
     requested_s: float
@@ -113,7 +113,7 @@ class SchemaCache:
             logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
     def _is_unknown(self, schema_id: SchemaId, written_us: int | None) -> bool:
-        """Return whether a schema ID was still unknown to the registry well after the message was written."""
+        """Return whether the registry still did not know a message's schema ID long after it was written."""
         requested_us, now_us = self._unknown_us.get(schema_id), self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:
             # The message's timestamp is unusable, so require a recent response.
@@ -121,7 +121,7 @@ class SchemaCache:
         return requested_us is not None and requested_us >= written_us + _SETTLED_US
 
     def _request(self, schema_id: SchemaId) -> None:
-        """Request a schema, and store the response if it arrives soon. Raises RegistryError."""
+        """Ask the registry for a schema, and cache it if it arrives quickly. Raises RegistryError."""
         question = self._question(schema_id)
         left_s = max(0.0, question.requested_s + _POLL_S - self._clock.monotonic_s())
         try:
@@ -146,7 +146,7 @@ class SchemaCache:
             self._unknown_us[schema_id] = question.requested_us
 
     def _question(self, schema_id: SchemaId) -> _Request:
-        """Return the request that is in flight or has just failed, or else start a new one."""
+        """Return the pending or recently failed registry request for a schema, or send a new one."""
         with self._lock:
             last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):

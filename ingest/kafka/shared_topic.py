@@ -77,14 +77,14 @@ class SharedTopic(KafkaTopicSource):
         return super().recognise(known)
 
     def partitions(self) -> Sequence[str]:
-        """List the partitions to read: the joiner's own, or all."""
+        """List the Kafka partitions to read: this joiner's share, or all if a record was misrouted."""
         if error := self._poll_reports(_POLL_S):
             logger.warning("consumer group %s does not respond: %s", self._share.group, error)
         self.has_new_partitions = False
         return super().partitions()
 
     def own(self, chunk: EventChunk) -> EventChunk:
-        """Return a chunk with only the joiner's rows in its columns. Raises SourceError."""
+        """Return a chunk reduced to the records that this joiner process owns. Raises SourceError."""
         is_own = self._owners(chunk) == self._share.part
         return chunk if is_own.all() else replace(chunk, columns=where(chunk.columns, is_own))
 
@@ -100,7 +100,7 @@ class SharedTopic(KafkaTopicSource):
         return number % self._share.parts == self._share.part
 
     def _owners(self, chunk: EventChunk) -> I64:
-        """Return the index of the joiner that owns each record. Read all partitions if a record is misplaced."""
+        """Return the joiner that owns each record. If one is misrouted, start reading all partitions."""
         share, number = self._share, self._parsed(chunk.span.partition)[0]
         hashes = key_hashes(chunk.columns, share.column, share.partitioner)
         # The joiner of the partition counts a record without a key as unusable.
@@ -118,7 +118,7 @@ class SharedTopic(KafkaTopicSource):
         return owners
 
     def _sample_others(self) -> None:
-        """Check the oldest records of the other partitions, whose joiners may not have started yet."""
+        """Check the oldest records of other joiners' partitions for records that are misrouted."""
         whole = KafkaTopicSource(self._topic, replace(self._view, follow=False, vouch=False))
         for name in whole.partitions():
             if not self._reads_all and not self._is_own(self._parsed(name)[0]):
@@ -126,9 +126,7 @@ class SharedTopic(KafkaTopicSource):
                     self._owners(chunk)
 
     def _poll_reports(self, timeout_s: float) -> str | None:
-        """Start reading all partitions if another joiner has reported a misplaced record. Return any error
-        text.
-        """
+        """Read all partitions if another joiner reported a misrouted record. Return any Kafka error."""
         if self._reads_all:
             return None
         kafka = library()
@@ -148,7 +146,7 @@ class SharedTopic(KafkaTopicSource):
         return next((str(one.error.str()) for one in reports if one.error is not None), None)
 
     def _report(self, number: int) -> None:
-        """Make the other joiners read all partitions. Raises SourceError."""
+        """Tell the other joiners to read all partitions, as a record was misrouted. Raises SourceError."""
         kafka = library()
         report = kafka.TopicPartition(self._topic.topic, number, 1)
         try:
@@ -160,14 +158,14 @@ class SharedTopic(KafkaTopicSource):
             raise SourceError(
                 f"{self._topic.topic}/{number}",
                 0,
-                "this partition holds records of another joiner, which cannot be notified: "
-                f"{error.str()}. Allow the joiners to commit offsets in consumer group "
+                "this Kafka partition holds records of another joiner process, which cannot be "
+                f"notified: {error.str()}. Allow the joiners to commit offsets in consumer group "
                 f"{self._share.group}",
             )
         self._has_reported = True
 
     def _read_all(self, reason: str) -> None:
-        """Start reading the other joiners' partitions too, from their oldest messages. Raises SourceError."""
+        """Start reading all Kafka partitions, the added ones from their beginning. Raises SourceError."""
         if not self._reads_all:
             self._record_fallback(reason)
             self._find("beginning", _CALL_TIMEOUT_S)

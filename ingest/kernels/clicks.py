@@ -31,7 +31,7 @@ MAX_LISTED = 3
 
 @inlined
 def _occupant(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -> np.int64:
-    """Return the ID that has a given popularity rank at a given time. New IDs replace old ones gradually."""
+    """Return the ID at a given popularity rank and time in synthetic data, where new IDs replace old ones."""
     generation = age + uniform(mixed(mixed(seed, salt), slot))
     whole = np.int64(generation)
     faded = (generation - whole - (1.0 - _FADE)) / _FADE

@@ -59,7 +59,7 @@ def link(heads: I32, following: I32, owners: I32, begin: Int, end: Int) -> None:
 
 @kernel
 def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
-    """Set the deadlines of join entries to `times_us`, and update the earliest deadline of each group."""
+    """Set the deadlines of pending joins to `times_us`, and update the earliest deadline of each group."""
     for i in range(entries.shape[0]):
         entry = np.int64(entries[i])
         due_us[entry] = times_us[i]
@@ -92,7 +92,7 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
 
 @kernel
 def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64:
-    """Count the join entries whose deadline is at or before `until_us`."""
+    """Count the pending impression-action joins whose deadline is at or before `until_us`."""
     n = np.int64(0)
     for block in range(bounds_us.shape[0]):
         if bounds_us[block] <= until_us:

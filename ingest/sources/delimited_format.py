@@ -1,4 +1,4 @@
-"""The dialect of a delimited file."""
+"""The format settings of a CSV-like file, such as its delimiter, quoting and encoding."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def is_plain(schema: pa.Schema) -> bool:
 
 
 def plain_columns(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
-    """Parse newline-terminated lines with this schema. Return None if they need the reference parser."""
+    """Parse JSON lines into columns with Arrow. Return None if the slower, general parser is needed."""
     if not _has_an_object_a_line(data):
         return None
     try:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class FidField:
-    """A categorical model input. `pooling` is None if it has one ID per example; see also FidFeature."""
+    """A categorical model input. `pooling` says how several IDs are combined, and is None for a single ID."""
 
     name: str
     slot: int
@@ -35,7 +35,7 @@ class FeatureLayout:
     """A model's categorical fields and the names of its dense inputs, in specification order.
 
     normalised: The dense inputs that are quantile-normalized.
-    counted: The number of statistics inputs, which come last among the dense inputs.
+    counted: The number of real-time count features, which come last among the dense inputs.
     vectors: The names of the vector features, which span several dense inputs.
     """
 
@@ -47,7 +47,7 @@ class FeatureLayout:
 
     @cached_property
     def spans(self) -> Mapping[str, slice]:
-        """The range of dense inputs of each feature, by feature name."""
+        """The slice of the dense input vector that each numeric feature occupies, by feature name."""
         names = enumerate(self.numbers)
         begins = [at for at, name in names if name.partition("\t")[2] not in self.vectors]
         ends = pairwise([*begins, self.dense_width])
@@ -60,7 +60,7 @@ class FeatureLayout:
 
     @property
     def things(self) -> int:
-        """The number of features per example, counting all statistics as one."""
+        """The number of features per example, where all real-time count features together count as one."""
         return len(self.fields) + len(self.spans) - self.counted + bool(self.counted)
 
     @property

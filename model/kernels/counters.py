@@ -1,4 +1,4 @@
-"""Kernels that read and update per-ID statistics slate by slate, in stream order."""
+"""Kernels that read and update real-time count features, such as clicks per item, in stream order."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def acted_on_last(
 
 @inlined
 def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
-    """Return the weights of a row's two most recent time buckets in the sliding window ending at `tick`."""
+    """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`."""
     last = np.int64(load(rows, at + LAST))
     now = max(tick, last) - 1
     into = np.int64(np.uint32(now) % np.uint32(pane))
@@ -153,7 +153,7 @@ def _numbers(
 
 @inlined
 def _longest_not_full(rows: U32, at: Int, layout: CounterLayout) -> Int:
-    """Return the longest window whose view counter has not saturated (at about one billion)."""
+    """Return the longest time window whose view count is below the counter's limit of about one billion."""
     window = layout.windows - 1
     while window > 0:
         i = at + layout.counts_at + 2 * window * layout.pairs
@@ -165,7 +165,7 @@ def _longest_not_full(rows: U32, at: Int, layout: CounterLayout) -> Int:
 
 @inlined
 def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
-    """Return the earliest time, in 2-second ticks, at which a counter row still records its ID, or 0."""
+    """Return when an ID was first seen in the longest window, in 2-second units, or 0 if it was not."""
     last, first = np.int64(load(rows, at + LAST)), np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
     if behind > 1:
@@ -176,7 +176,7 @@ def _first(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
 
 @inlined
 def _latest(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
-    """Return the time of an outcome's last occurrence in 2-second ticks, or 0 if it is unknown or too old."""
+    """Return when an outcome such as a click last occurred, in 2-second units, or 0 if not recently."""
     before = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
     return before if panes_behind(now, before, longest) <= 1 else np.int64(0)
@@ -202,8 +202,9 @@ def _measured(
     layout: CounterLayout,
     panes: I64,
 ) -> float:
-    """Compute one statistic of one ID from its counter row. All kinds except MEAN are positive. For MEAN,
-    `outcome` is layout.outcomes plus the column index. `usual` is the global rate or mean, or NaN if unknown.
+    """Compute one count feature, such as a click count or rate, for one ID. Only a MEAN can be <= 0.
+
+    `usual` is the global rate or mean, or NaN. For MEAN, `outcome` is layout.outcomes plus the column index.
     """
     longest = panes[layout.windows - 1]
     if kind == MEAN:
@@ -249,7 +250,7 @@ def _measure_slate(
     usual: F64,
     out: F32,
 ) -> None:
-    """Compute the statistics of a slate's IDs as they were before the slate; see measure()."""
+    """Compute the count features of the items in a slate from earlier events only; see measure()."""
     width = layout.width
     whole = places[0, begin] * width
     longest = _longest_not_full(rows, whole, layout)
@@ -294,7 +295,7 @@ def measure(
     usual: F64,
     out: F32,
 ) -> None:
-    """Compute each slate's statistics as they were before the slate, then count the slate's outcomes.
+    """Compute each slate's real-time count features from earlier events, then count the slate's own events.
 
     places: int64[keys, n], the row of each example's IDs, or -1. Key 0 is the global row of all examples.
     happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], each example's numeric values.
@@ -372,7 +373,7 @@ def inputs_of_few(
     ordered: F32,
     out: F32,
 ) -> None:
-    """Compute the statistics of one request's candidates, and write them to the last columns of `out`."""
+    """Compute the real-time count features of a request's candidates into the last columns of `out`."""
     n = places.shape[1]
     _measure_slate(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
     within_slate(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

@@ -122,7 +122,7 @@ def scatter_pairs(
 def pooled_gradient(
     dlogits: F32, pulls: F32, x: F32, column: Int, dim: Int, share: np.float32, dx: F32
 ) -> None:
-    """Backpropagate through add_pooled(), adding `share` times the pooled embeddings' gradient to `dx`."""
+    """Backpropagate through add_pooled(): add a multi-valued field's gradient, times `share`, to `dx`."""
     n = dlogits.shape[0]
     for i in range(n):
         at = i * (x.shape[0] // n) + column

@@ -50,7 +50,7 @@ def _add_some(
     h: F32,
     logits: F32,
 ) -> None:
-    """Add the MLP output of examples [begin, end) to `logits`. `base` is the first layer's shared input sum."""
+    """Add the MLP output of examples [begin, end) to `logits`, reusing the shared inputs' sums in `base`."""
     size, depth, at = end - begin, x.shape[0] // m, np.int64(0)
     identity = given + depth
     for p in range(0, widths[1], COLUMNS):

@@ -1,4 +1,4 @@
-"""Kernels that map numbers to normal scores by their position among quantiles."""
+"""Kernels that transform numeric features to a standard normal distribution, using their quantiles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kernels that compare a statistic between the items of a slate (the items shown together)."""
+"""Kernels that compare each item's count features with those of the other items shown with it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int
 def within_slate(
     measured: F32, begin: Int, end: Int, inputs: I64, ordered: F32, out: F32, first: Int
 ) -> None:
-    """Compute the model inputs of one slate; see within_slates()."""
+    """Convert the count features of one slate (items shown together) to model inputs; see within_slates()."""
     size = end - begin
     for k in range(len(inputs)):
         m, context, column = inputs[k, 0], inputs[k, 1], first + k
@@ -86,11 +86,11 @@ def within_slate(
 @called_with(matrices="measured inputs out")
 @kernel
 def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F32) -> None:
-    """Turn statistics into model inputs: unchanged, minus the slate mean, or ranked within the slate.
+    """Turn count features into model inputs: unchanged, minus the slate mean, or ranked within the slate.
 
-    measured: float32[m, n]. slates: int64[p + 1], slate offsets. inputs: int64[k, 2], the statistic's index
-        and its transform. ordered: float32[n], scratch. out: float32[n, k]. A rank is the fraction of the
-        slate with a lower value, where ties count half. NaN (a mean of no values) stays NaN.
+    measured: float32[m, n]. slates: int64[p + 1], slate offsets. ordered: float32[n], scratch.
+    inputs: int64[k, 2], each input's feature index and transform. out: float32[n, k].
+    A rank is the fraction of the slate with a lower value, where ties count half. NaN stays NaN.
     """
     for slate in range(len(slates) - 1):
         within_slate(measured, slates[slate], slates[slate + 1], inputs, ordered, out, 0)

@@ -15,7 +15,7 @@ COLUMNS = 16
 
 
 def _tile(rows: int) -> Any:
-    """Build the intrinsic for a tile with the given number of rows."""
+    """Build the LLVM intrinsic that computes a tile of a matrix product with `rows` rows."""
 
     @intrinsic
     def multiply(

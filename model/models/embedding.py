@@ -16,11 +16,9 @@ if TYPE_CHECKING:
 
 
 class Embedding:
-    """An embedding layer. Each table row holds a linear weight (if `lead` is True) and `dim` embedding
-    values.
+    """An embedding layer. Each row holds a linear weight (if `lead` is True) and `dim` embedding values.
 
-    Field f starts at column f * dim of the output. A multi-valued field is summed or averaged, and is zero if
-    it has no values.
+    Field f starts at output column f * dim. A multi-valued field is summed or averaged, or zero if empty.
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, *, lead: bool) -> None:

@@ -1,7 +1,4 @@
-"""Merge consecutive blocks of one shard, or the headers of several shards.
-
-For each fid, the newest row or removal wins.
-"""
+"""Merge consecutive updates of one shard (the newest change per ID wins), or several shards' headers."""
 
 from __future__ import annotations
 
@@ -95,7 +92,7 @@ class ChangeSet:
         )
 
     def by_bucket(self) -> tuple[I64, I64]:
-        """Return the entry indexes sorted by bucket, int64[n], and each bucket's start, int64[1025]."""
+        """Return the indices of the changes sorted by hash bucket, and each bucket's start (int64[1025])."""
         if self._grouped is not None:
             return self._grouped
         order = np.empty(self._n, dtype=np.int64)
@@ -107,7 +104,7 @@ class ChangeSet:
         return self._grouped
 
     def merged(self) -> TableDelta:
-        """Return the changes as one delta, with the newest rows and the feature IDs that remain removed."""
+        """Return the accumulated changes as one update: the newest rows, and the removed feature IDs."""
         n = self._n
         gone = self.kinds[:n] == merge.REMOVED
         rows: slice | npt.NDArray[np.bool_] = ~gone if gone.any() else slice(0, n)
@@ -172,13 +169,12 @@ def _for_reading(array: A) -> A:
 
 
 def merge_blocks(blocks: Sequence[Block]) -> Block:
-    """Merge consecutive incremental blocks of one shard into a single block with the same effect.
+    """Merge consecutive incremental updates of one shard into a single update with the same effect.
 
-    The result holds the newest version of each row, dense variable and admission count, and every feature ID
-    whose last change was a removal.
+    The result keeps the newest value or removal of each row, dense variable and admission count.
 
     Raises SpecError for an empty list, ForeignBlockError for snapshots or mixed models or shards,
-    BlockGapError for a gap, and ShapeError for mismatched rows.
+    BlockGapError if an update is missing, and ShapeError for mismatched rows.
     """
     if not blocks:
         raise SpecError("no blocks to merge; pass at least one")
@@ -192,8 +188,8 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
             header = fold(header, block)
         if block.model != first.model:
             raise ForeignBlockError(
-                f"blocks of models {first.model} and {block.model} cannot be merged; write them "
-                "separately"
+                f"cannot merge the updates of two different models, {first.model} and {block.model}; "
+                "write them separately"
             )
         for name, change in block.tables.items():
             if name not in sets:

@@ -28,7 +28,7 @@ _SHIFT_11 = np.uint64(11)
 
 @inlined
 def has_admission(fid: np.uint64, slot_policy: np.ndarray) -> bool:
-    """Return whether an admission policy limits which IDs of this ID's feature get an embedding row."""
+    """Return whether new IDs of this feature must pass an admission policy before they get an embedding."""
     return bool(load(slot_policy, np.int64(fid >> _SLOT_SHIFT)) != ADMIT_ALL)
 
 

@@ -46,8 +46,10 @@ _PART = (1 << PART_BITS) - 1
 
 
 class CounterLayout(NamedTuple):
-    """The offsets of the fields in a row of event counters. `outcomes` includes "seen", `numbers` is the
-    number of summed columns, and `pairs` is the words per time bucket. `order_at` is 0 without a last action.
+    """The offsets of the fields in a counter row, which holds one ID's recent event counts.
+
+    `outcomes` counts the event types, including views, and `numbers` the summed numeric columns. `pairs` is
+    the words per time bucket. `order_at` is 0 if the row stores no last action.
     """
 
     outcomes: int
@@ -74,7 +76,7 @@ def counter_layout(
 
 @inlined
 def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
-    """Return how many time buckets of length `pane` the time `before` lies behind `tick`; 2 if it is unset."""
+    """Return how many time buckets of length `pane` separate `before` from the later `tick` (2 if unset)."""
     if tick == before:
         return np.int64(0)
     if before == 0:
@@ -87,7 +89,7 @@ def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
 
 @inlined
 def mark_of(words: U32, at: Int, layout: CounterLayout) -> Int:
-    """Return the 48-bit ID of the last item acted on (such as clicked) in a counter row, or 0 if none."""
+    """Return the 48-bit ID of the last item acted on (such as clicked) that a counter row records, or 0."""
     low = np.int64(load(words, at + layout.mark_at))
     return np.int64(load(words, at + layout.mark_at + 1)) << 24 | low
 
@@ -195,7 +197,7 @@ def _record_first(words: U32, i: Int, tick: Int) -> None:
 def record_last_action(
     words: U32, at: Int, tick: Int, order: Int, mark: Int, layout: CounterLayout, panes: I64
 ) -> None:
-    """Store the item `mark` in a counter row if its action is the latest. Call between reach() and count()."""
+    """Store `mark` as the last item acted on if this action is newest. Call between reach() and count()."""
     last, before = np.int64(load(words, at + LAST)), np.int64(load(words, at + TIMES + 1))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
         if is_later(tick, order, before, order_at(words, at + layout.order_at)):

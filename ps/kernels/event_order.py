@@ -29,5 +29,5 @@ def set_order(words: U32, i: Int, order: Int) -> None:
 
 @inlined
 def last_preceding(order: Int) -> Int:
-    """Return the largest sort key that counts as earlier than a new event with the sort key `order`."""
+    """Return the largest sort key of any event that counts as earlier than the event with the key `order`."""
     return np.int64(order | LAST_SEQUENCE | (_RANK if order & _RANK == 0 else 0))

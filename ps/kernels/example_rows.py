@@ -1,10 +1,10 @@
-"""Kernels that find or create the embedding rows for per-example training, in chunks called runs.
+"""Kernels that find or create the embedding rows for per-example training, one chunk of examples at a time.
 
 Lookup and training are separate loops, so that each fits in the CPU's registers. This is safe because row
 creation does not depend on training results, unless the table evicts. See benchmarks.train, lr_vs_vw.
 
-offsets: int64[n + 1], the start of each example's feature IDs. rows: int64[room_for_rows(...)], scratch. The
-    row of fids[i] is rows[i - offsets[first]], or -1 if none; `first` is the run's first example.
+offsets: int64[n + 1], the start of each example's feature IDs.
+rows: int64[room_for_rows(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _own_row(
     capacity_rows: Int,
     removed: U64,
 ) -> Int:
-    """Find or create the row of a feature ID that the batch lookup missed. Return -1 if it is not admitted."""
+    """Find or create the row of a feature ID. Return -1 if the admission policy rejects the ID."""
     bits = mix64(fid)
     row = living_row(t, layout, policies, fid, bits, removed)
     if row < 0:
@@ -107,7 +107,7 @@ def begin_run(
     """Find the rows for the next chunk of examples. Return (end of the chunk, whether all rows are ready).
 
     If creating rows could require eviction, none are created, and each example needs make_rows() first.
-    ends: See SlateSteps. A chunk starts at example `first` and never ends inside a slate.
+    A chunk starts at example `first`, and `ends` (see SlateSteps) keeps it from ending inside a slate.
     """
     begin, last = load(offsets, first), first + 1
     while last + 1 < offsets.shape[0] and load(offsets, last + 1) - begin <= RUN:

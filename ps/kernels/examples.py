@@ -65,7 +65,7 @@ def _read_rows(
     gains: F32,
     columns: F32,
 ) -> None:
-    """Load one example's rows into `columns`. An empty `values` means that all values are 1."""
+    """Copy one example's weights to the scratch array `columns`. Empty `values` mean that all are 1."""
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)

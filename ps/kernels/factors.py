@@ -58,7 +58,7 @@ def pool_vectors(
     distances: F32,
     uncertainty: np.float32,
 ) -> tuple[np.float32, np.float32]:
-    """Pool an example's embeddings by field. Return (2 * pairwise FM term, updated logit variance)."""
+    """Pool an example's embeddings by field. Return 2 * the pairwise term, and the updated logit variance."""
     dim, fields = layout.width - 1, distances.shape[0]
     whole = dim // LANES * LANES
     sums_at, squares_at = fields * dim, (fields + 1) * dim

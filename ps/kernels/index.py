@@ -72,13 +72,13 @@ _line_limit = inlined(_most_lines)
 
 
 def index_bytes(capacity_rows: int) -> tuple[int, int]:
-    """Return the bytes to reserve for an index of `capacity_rows` rows, and its overflow list's offset."""
+    """Return the size in bytes of a hash index for `capacity_rows` rows, and its overflow list's offset."""
     stash_at = int(_most_lines(capacity_rows)) * ROWS_PER_LINE
     return (stash_at + capacity_rows) * 4, stash_at
 
 
 def lines_for(rows: int) -> tuple[int, int]:
-    """Return the bucket count and hash mask of an index that holds `rows` rows without growing."""
+    """Return the bucket count and hash mask of a hash index that holds `rows` rows without growing."""
     lines = max(FIRST_LINES, -(-rows * 256 // _SPLIT_LOAD_256))
     return lines, (1 << (lines.bit_length() - 1)) - 1
 

@@ -89,7 +89,7 @@ def running_mean(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Update a row's running means from a batch. `grads` holds groups of a count followed by batch means."""
+    """Update a row's running means. `grads` holds groups of a batch's example count, then its means."""
     group = np.int64(load(hyper, h_at))
     horizon = load(hyper, h_at + 1)
     prior = load(hyper, h_at + 2)

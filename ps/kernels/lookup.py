@@ -81,7 +81,7 @@ def _hash_group(t: HasRows, fids: U64, begin: Int, end: Int, mixed: U64, found: 
 def _match_first_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, end: Int, mixed: U64, found: I64
 ) -> None:
-    """Search each feature ID's first index bucket (lookup stage 2), avoiding unpredictable branches."""
+    """Look for each feature ID in the first of its two hash buckets, avoiding unpredictable branches."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     pending = np.int64(0)
@@ -110,7 +110,7 @@ def _match_first_lines(
 def _match_second_lines(
     t: HasRows, stride: Int, reach: Int, begin: Int, mixed: U64, found: I64
 ) -> None:
-    """Search the second index bucket for the feature IDs that were not in their first (lookup stage 3)."""
+    """Look in the second hash bucket for the feature IDs that were not found in their first bucket."""
     half = (begin // GROUP) & 1
     pending_at = _PENDING_AT + half * GROUP
     for at in range(pending_at, pending_at + load(found, _PENDING_COUNT + half)):
@@ -135,7 +135,7 @@ def advance(
     mixed: U64,
     found: I64,
 ) -> None:
-    """Advance the lookup pipeline by one step, after which group number `group - 3` is ready to use.
+    """Advance the pipelined lookup of feature IDs by one group. The rows of group `group - 3` are then ready.
 
     reach: The number of words to prefetch from the start of each row.
     """
@@ -152,7 +152,7 @@ def advance(
 
 @inlined
 def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> Int:
-    """Return the row that the pipelined lookup found for fids[i], or -1, after checking the row's full key."""
+    """Return the row that the batched lookup found for fids[i], or -1 if that row holds another ID."""
     row: Int = load(found, i & _WRAP)
     # The tag matched another key, or the fid may be in the stash.
     elsewhere = (

@@ -49,7 +49,7 @@ def probability_of(loss: Int, probability: np.float32) -> np.float32:
 
 @inlined
 def weight_of(loss: Int, probability: np.float32, label: np.float32) -> np.float32:
-    """Return the weight that a binary loss gives an example. The gradient treats it as a constant."""
+    """Return the factor by which a binary loss weights an example. Gradients treat it as a constant."""
     if loss == FAKE_NEGATIVE_WEIGHTED:
         return np.float32((_ONE + probability) * (_ONE if label > _ZERO else _ONE - probability))
     return _ONE
@@ -63,7 +63,7 @@ def bounded_exp(logit: np.float32) -> np.float32:
 
 @inlined
 def base_logit(loss: Int, known: np.ndarray) -> np.float32:
-    """Return the clamped logit offset for the mean label. At least one label must have been seen."""
+    """Return the clamped logit that predicts the mean label. At least one label must have been seen."""
     mean = load(known, 1)
     if loss == SQUARED:
         return _ZERO
@@ -101,7 +101,7 @@ def record_label(
     count: np.float32,
     horizon: np.float32,
 ) -> None:
-    """Update the label statistics in `known`. `prediction` was made before training on the label."""
+    """Update the running label count and mean in `known`. `prediction` was made before the label was seen."""
     before = load(known, 0)
     seen = before + count
     if loss < WEIGHTED_LOGISTIC:

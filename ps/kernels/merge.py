@@ -39,7 +39,6 @@ def _entry_of(index: np.ndarray, fids: np.ndarray, fid: np.uint64) -> np.int64:
 def _prefetch_entry(
     kinds: U8, last_seen_s: U32, weights: F32, state: F32, entry: Int, width: Int, state_width: Int
 ) -> None:
-    """Prefetch the change type, last-seen time, weights and optimizer state of one change set entry."""
     prefetch_line(kinds, entry)
     prefetch_line(last_seen_s, entry)
     for at in range(0, width, _LINE_FLOATS):

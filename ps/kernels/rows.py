@@ -51,7 +51,7 @@ def copy_out(t: TableArrays, layout: RowLayout, row: Int, place: Int) -> None:
 
 @inlined
 def place_in_cut(t: TableArrays, row: Int) -> Int:
-    """Return the position of a row in the output arrays of the pending snapshot."""
+    """Return the index of a table row in the output arrays of the snapshot that is being copied."""
     at = (row >> _BITS) * CUT_WIDTH
     before = (_ONE << np.uint64(row & _BIT_MASK)) - _ONE
     place: Int = np.int64(load(t.cut, at + PLACE))
@@ -78,13 +78,13 @@ def save_row(t: TableArrays, layout: RowLayout, row: Int) -> None:
 
 @inlined
 def is_live(t: TableArrays, layout: RowLayout, row: Int) -> bool:
-    """Return whether a previously allocated row currently holds a key."""
+    """Return whether a table row is in use by a feature ID, as opposed to having been freed."""
     return bool(load(t.meta, row * layout.stride + layout.epoch_at) != FREE_EPOCH)
 
 
 @inlined
 def touch(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32) -> None:
-    """Mark a row as changed in the current sync epoch. Call this before changing the row."""
+    """Mark a row as changed since the last model version. Call this before changing the row."""
     at = row * layout.stride + layout.epoch_at
     if load(t.meta, at) != epoch:
         save_row(t, layout, row)

@@ -1,4 +1,4 @@
-"""Read one shard's blocks from its leader, falling back to the checkpoint store."""
+"""Read one shard's model updates from its leader process, falling back to the checkpoint store."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 
 class BlockSource(Protocol):
-    """A thread-safe source of one shard's blocks, such as ps.net.remote.RemoteShard."""
+    """A thread-safe source of one shard's model updates and snapshots, such as ps.net.remote.RemoteShard."""
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        """Return the blocks of changes after a cursor, waiting up to wait_s for the first. The list may be
-        empty.
+        """Return the shard's model updates after version `after`, or [] if none arrives within `wait_s`.
 
-        selection: The part of each block to return, or None for all.
-        Raises ShardUnavailableError or NotLeadingError. After BlockGapError or ForeignBlockError, restart
-        from base().
+        selection: The rows and columns to return, or None for all.
+
+        Raises ShardUnavailableError or NotLeadingError. After BlockGapError or ForeignBlockError, reload a
+        full snapshot with base().
         """
         ...
 
@@ -38,7 +38,7 @@ class BlockSource(Protocol):
 
 @dataclass
 class SourceCounts:
-    """Counts of the updates and snapshots that a feed has read from leaders and from the checkpoint store."""
+    """Counts of the model updates and snapshots that were read from shard leaders and from checkpoints."""
 
     blocks_from_leader: int = 0
     blocks_from_store: int = 0
@@ -74,7 +74,7 @@ class FallbackSource:
         self._closed = threading.Event()
 
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
-        """Return the blocks of changes after a cursor, from the leader or else from the checkpoint store."""
+        """Return the model updates after version `after`, from the shard's leader or a checkpoint."""
         error: PsError | None = None
         if self.leader is not None:
             try:
@@ -96,9 +96,9 @@ class FallbackSource:
         raise error
 
     def base(self, *, beyond: Cursor | None = None) -> Block:
-        """Return a full snapshot of the shard, preferring the checkpoint store to the leader.
+        """Return a full snapshot of the shard, from the checkpoint store if possible, else from the leader.
 
-        A stored snapshot must be newer than `beyond`, by default the cursor at which read() found a gap.
+        A stored snapshot must be newer than version `beyond`, by default the one at which read() found a gap.
         """
         if self._store is not None and not self._closed.is_set():
             try:
@@ -117,7 +117,7 @@ class FallbackSource:
         if self.leader is None:
             raise ShardUnavailableError(
                 f"the leader of shard {self._shard}",
-                "no leader is known, and the store has no usable checkpoint",
+                "no leader is known for the shard, and the checkpoint store has no usable checkpoint",
             )
         block = self.leader.base(self._selection)
         self.counts.bases_from_leader += 1

@@ -65,7 +65,7 @@ class StoredBlocks:
         return None if found is None else len(found.shards)
 
     def read(self, shard: int, shards: int, after: Cursor) -> list[Block]:
-        """Return the next few stored blocks of changes after a cursor, or an empty list. Raises StoreError."""
+        """Return the next few checkpointed model updates after version `after`. Raises StoreError."""
         damaged: set[str] = set()
         for _ in range(_MOST_WAYS):
             manifest = self._look(shards, damaged)
@@ -82,10 +82,9 @@ class StoredBlocks:
         return []
 
     def base(self, shard: int, shards: int, *, beyond: Cursor | None = None) -> Block | None:
-        """Return a shard's full snapshot from the newest checkpoint, or None if none is newer than `beyond`.
+        """Return a shard's full snapshot from the newest checkpoint, or None if not newer than `beyond`.
 
-        Peak memory is the returned rows, plus the rows changed since the base snapshot, plus two file
-        sections. Raises StoreError.
+        Needs memory for the result, the incrementally changed rows and two file sections. Raises StoreError.
         """
         damaged: set[str] = set()
         for _ in range(_MOST_WAYS):
@@ -109,7 +108,7 @@ class StoredBlocks:
         manifest = CheckpointCatalog(self._location).read(at)
         if len(manifest.shards) != shards:
             raise BlockError(
-                f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), not {shards}"
+                f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), but {shards} were expected"
             )
         for chain in manifest.shards:
             yield self._read(manifest, chain)
@@ -125,7 +124,6 @@ class StoredBlocks:
         return replace(found, model=self._model)
 
     def _look(self, shards: int, damaged: Collection[str]) -> Manifest | None:
-        """Return this model's newest checkpoint if it has the given number of shards."""
         found = self._find(damaged)
         return None if found is None or len(found.shards) != shards else found
 
@@ -147,7 +145,9 @@ class StoredBlocks:
             if begin is not None and block.follows != begin:
                 name = block_name(chain.shard, at)
                 raise CorruptFileError(
-                    name, f"does not follow {begin}, which contradicts the checkpoint's manifest"
+                    name,
+                    f"this update does not build on version {begin}, although the checkpoint's "
+                    "manifest says so",
                 )
             blocks.append(block if blocks else replace(block, after=after))
             begin = at
@@ -155,7 +155,7 @@ class StoredBlocks:
 
 
 def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
-    """Return the index of the stored block that a reader at this cursor needs next, or None if there is none."""
+    """Return the index of the checkpointed update that follows model version `after`, or None."""
     for number, end in enumerate(chain.blocks):
         begin = chain.blocks[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:

@@ -1,4 +1,4 @@
-"""A thread that long-polls one shard for its next block, and notifies the reader when it arrives."""
+"""A thread that long-polls one shard for its next model update, and notifies the reader when it arrives."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _BREATH_S = 0.01
 
 
 class BlockPrefetcher:
-    """A thread that prefetches one shard's blocks, one response ahead of the reader.
+    """A thread that prefetches one shard's model updates, one response ahead of the reader.
 
-    read: Reads the source, like BlockSource.read.
-    on_news: Called in this thread when blocks are ready, or when the reader must handle an error.
-    on_moved: Called when the source no longer leads the shard. The owner should look up the new leader.
+    read: The function that fetches updates, such as BlockSource.read.
+    on_news: Called in this thread when updates are ready, or when the reader must handle an error.
+    on_moved: Called when the polled process is no longer the shard's leader, so the new one must be found.
     """
 
     def __init__(
@@ -58,18 +58,18 @@ class BlockPrefetcher:
 
     @property
     def fault(self) -> str | None:
-        """The source's current error, or None if it is responding."""
+        """The current error in fetching model updates, or None if fetching works."""
         return self._fault
 
     def start(self, after: Cursor | None) -> None:
-        """Start the prefetching thread. `after` is the reader's cursor, or None if it is not known yet."""
+        """Start prefetching the updates after model version `after`, which is None if not yet known."""
         self._begin = self._end = after
         self._thread.start()
 
     def take(self, after: Cursor) -> list[Block]:
-        """Return the blocks prefetched after a cursor, and continue prefetching from there.
+        """Return the prefetched model updates after version `after`, and continue prefetching.
 
-        Raises BlockGapError or ForeignBlockError if the source cannot continue from the cursor.
+        Raises BlockGapError or ForeignBlockError if the source cannot continue from that version.
         """
         with self._changed:
             if after != self._begin:
@@ -84,7 +84,7 @@ class BlockPrefetcher:
             return taken
 
     def rest(self) -> None:
-        """Drop the prefetched blocks, and stop fetching until the next take()."""
+        """Drop the prefetched model updates, and stop fetching until the next take()."""
         with self._changed:
             self._begin = self._end = None
             self._fetched = []
@@ -138,7 +138,7 @@ class BlockPrefetcher:
                 self._on_news()
 
     def _record(self, after: Cursor, blocks: list[Block], no_way_on: PsError | None) -> bool:
-        """Store fetched blocks unless the reader's cursor has changed. Return whether to notify the reader."""
+        """Keep fetched updates if the reader still needs them. Return whether to notify the reader."""
         with self._changed:
             if self._stopped or after != self._end:
                 return False

@@ -37,7 +37,7 @@ _MAX_TICKS = 32
 class TargetShard(NamedTuple):
     """The shard that a request addresses, and the total number of shards.
 
-    generation: The leader's expected generation for leader-only calls, or None for any.
+    generation: The fencing token that the shard's leader must have, or None to accept any leader.
     """
 
     shard: int
@@ -71,7 +71,7 @@ def read_pull_request(data: bytes) -> tuple[TargetShard, dict[str, arrays.U64], 
 
 
 def pulled_response(pulled: Pulled) -> bytes:
-    """Encode the response to a pull. Raises ShapeError."""
+    """Encode the weights that a shard returns to a worker. Raises ShapeError."""
     tables, dense, arrays = [], [], []
     for table, rows in pulled.rows.items():
         if rows.ndim != 2:
@@ -98,7 +98,7 @@ def read_pulled_response(data: bytes) -> Pulled:
 
 
 def push_request(requested: TargetShard, push: Push) -> bytes:
-    """Encode a push request. Raises ShapeError if its arrays are inconsistent."""
+    """Encode a request that sends gradients to a shard. Raises ShapeError for inconsistent arrays."""
     tables, dense, arrays = [], [], []
     for table, part in push.rows.items():
         rows = part.fids.size
@@ -181,7 +181,7 @@ def read_receipt_response(data: bytes) -> PushReceipt:
 
 
 def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
-    """Encode a request that tells a shard which worker generation owns each partition."""
+    """Encode a request that gives a shard each partition's fencing token, to reject replaced workers."""
     return seal_message(MessageKind.FENCE, [*requested, sorted(owners.items())])
 
 
@@ -209,7 +209,7 @@ def read_positions_request(data: bytes) -> TargetShard:
 
 
 def positions_response(positions: Positions) -> bytes:
-    """Encode the first unapplied offset of each partition."""
+    """Encode a shard's training progress: the next offset to train on in each stream partition."""
     return seal_message(MessageKind.REACHED, [sorted(positions.items())])
 
 
@@ -219,7 +219,7 @@ def read_positions_response(data: bytes) -> Positions:
 
 
 def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
-    """Encode a worker's progress report, with the time that it will wait for an event-time window."""
+    """Encode a worker's event-time progress, and how long it will wait for permission to continue."""
     member = report.membership
     joins = member and [
         member.partitions,
@@ -239,7 +239,9 @@ def read_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
         listed = head.inner("ticks")
         ticks = tuple(listed.integer(most=_MOST_TICK) for _ in range(listed.length))
         if state not in get_args(State) or (state == "waiting") != (0 < len(ticks) <= _MAX_TICKS):
-            raise head.malformed(f"has the state {state!r:.40} with {len(ticks)} ticks")
+            raise head.malformed(
+                f"has the worker state {state!r:.40} with {len(ticks)} event times, which is invalid"
+            )
         fits_until, is_live = head.integer(least=-1, most=_MOST_TICK), head.flag()
         member = head.optional_inner("membership")
         joins = None if member is None else _membership(member)
@@ -248,7 +250,7 @@ def read_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
 
 
 def window_response(window: Window | None) -> bytes:
-    """Encode the event-time window granted to a worker, or None if the worker must report again."""
+    """Encode the event-time range that a worker may train on next, or None if it must ask again."""
     return seal_message(MessageKind.WINDOW, [window and astuple(window)])
 
 
@@ -263,7 +265,7 @@ def read_window_response(data: bytes) -> Window | None:
 def read_request(
     requested: TargetShard, after: Cursor, wait_ms: int, selection: Selection | None = None
 ) -> bytes:
-    """Encode a request for the blocks after a cursor. Without a selection, whole blocks are sent."""
+    """Encode a request for the model updates after version `after`, optionally filtered by `selection`."""
     head = [*requested, list(after), wait_ms]
     if selection is None:
         return seal_message(MessageKind.READ, head)
@@ -299,7 +301,7 @@ def read_base_request(data: bytes) -> tuple[TargetShard, Selection | None]:
 
 
 def block_response(n_bytes: int) -> bytes:
-    """Encode a message that announces the size of the serialized block that follows it."""
+    """Encode a message that announces the size in bytes of the model update or snapshot that follows."""
     return seal_message(MessageKind.BLOCK, [n_bytes])
 
 
@@ -309,7 +311,7 @@ def read_block_response(data: bytes) -> int:
 
 
 def rejection(error: PsError) -> bytes:
-    """Encode an error, which can replace any response."""
+    """Encode an error message, which a shard sends instead of the normal response to a failed request."""
     kind, facts = facts_of(error)
     return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
 

@@ -64,10 +64,10 @@ class RemoteShard:
         deadline_s: float = 10.0,
         generation: int | None = None,
     ) -> None:
-        """Connect to the data service at `address`, which must hold shard `shard` of `shards`.
+        """Connect to the process at `address`, which must hold shard number `shard` out of `shards`.
 
-        generation: The generation that the leader must have for pulls and pushes, or None for any.
-        This also makes glibc keep freed memory for reuse (base.allocator).
+        generation: The fencing token that the shard's leader must have, or None to accept any leader.
+        Creating a client also makes glibc keep freed memory for reuse (base.allocator).
         """
         keep_freed_memory()
         self.address = address
@@ -106,15 +106,14 @@ class RemoteShard:
         return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PendingPull:
-        """Start a pull. Any number of pulls may be in flight."""
+        """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.pull_request(self._requested, fids, dense=dense)
         return _PendingPull(self, self._begin(self._pull, request))
 
     def begin_push(self, push: Push) -> PendingPush:
-        """Send a push without waiting for the response. The caller must limit the number of pushes in flight.
+        """Send gradients to the shard without waiting. The caller must limit the requests in flight.
 
-        The push's arrays may be reused once this returns. Invalid gradients are rejected before they are
-        sent.
+        The arrays may be reused once this returns. Invalid gradients are rejected before they are sent.
         """
         for table, part in push.rows.items():
             check_gradient(f"table {table!r}", part.grads)
@@ -126,7 +125,7 @@ class RemoteShard:
             in_flight = None if self._pushes is None else self._pushes.begin(request, deadline_s)
             while in_flight is None:
                 if self._closed:
-                    raise self._gone("this handle was closed")
+                    raise self._gone("the client's connection to the shard was closed")
                 self._pushes = PushStream(
                     self._open_pushes, self._named, self._responded, self._clock
                 )
@@ -146,10 +145,9 @@ class RemoteShard:
         return messages.read_window_response(self.collect(self._begin(self._align, request)))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
-        """Return the blocks after a cursor, or their selected parts, waiting up to wait_s for the first.
+        """Return the shard's model updates after version `after`, waiting up to `wait_s` for the first.
 
-        Raises CorruptBlockError, or BlockGapError or ForeignBlockError if the reader must restart from
-        base().
+        Raises CorruptBlockError. After BlockGapError or ForeignBlockError, reload a snapshot with base().
         """
         request = messages.read_request(self._requested, after, int(wait_s * 1_000), selection)
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
@@ -160,7 +158,7 @@ class RemoteShard:
         blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
         if len(blocks) != 1:
             raise CorruptMessageError(
-                f"{self._where} sent {len(blocks)} blocks instead of one base block"
+                f"{self._where} sent {len(blocks)} payloads instead of exactly one shard snapshot"
             )
         return blocks[0]
 
@@ -170,7 +168,7 @@ class RemoteShard:
             self._closed = True
             pushes = self._pushes
         if pushes is not None:
-            pushes.end(self._gone("this handle was closed"))
+            pushes.end(self._gone("the client's connection to the shard was closed"))
         self._channel.close()
 
     def collect(self, call: Any) -> bytes:
@@ -180,7 +178,7 @@ class RemoteShard:
         except grpc.RpcError as error:
             raise self._named(error) from error
         except grpc.FutureCancelledError as error:
-            raise self._gone("this handle was closed") from error
+            raise self._gone("the client's connection to the shard was closed") from error
         self._responded()
         return response
 
@@ -188,19 +186,19 @@ class RemoteShard:
         try:
             return method.future(request, timeout=self._deadline_s, metadata=self._metadata)
         except ValueError as error:  # gRPC raises this for a closed channel
-            raise self._gone("this handle was closed") from error
+            raise self._gone("the client's connection to the shard was closed") from error
 
     def _open_pushes(self, requests: Iterator[bytes]) -> Any:
         try:
             return self._push(requests, metadata=self._metadata)
         except ValueError as error:
-            raise self._gone("this handle was closed") from error
+            raise self._gone("the client's connection to the shard was closed") from error
 
     def _blocks(self, method: Any, request: bytes, deadline_s: float) -> Iterator[Block]:
         try:
             frames = method(request, timeout=deadline_s, metadata=self._metadata)
         except ValueError as error:  # as in _begin
-            raise self._gone("this handle was closed") from error
+            raise self._gone("the client's connection to the shard was closed") from error
         try:
             for announced in frames:
                 yield self._block(messages.read_block_response(announced), frames)

@@ -58,10 +58,12 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
         if key == "kind":
             continue
         if key not in defaults:
-            raise SpecError(f"{kind} has no setting {key!r}; it takes {', '.join(defaults)}")
+            raise SpecError(
+                f"optimizer {kind} has no setting {key!r}; it takes {', '.join(defaults)}"
+            )
         wants_bool = isinstance(defaults[key], bool)
         if wants_bool != isinstance(value, bool) or not isinstance(value, (bool, int, float)):
             wanted = "true or false" if wants_bool else "a number"
-            raise SpecError(f"{kind}: {key} is {value!r}; set it to {wanted}")
+            raise SpecError(f"optimizer {kind}: {key} is {value!r}; set it to {wanted}")
         values[key] = value if wants_bool else float(value)
     return optimizer(**values)

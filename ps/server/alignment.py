@@ -1,4 +1,4 @@
-"""A thread-safe wrapper of the event-time aligner, in which a report blocks until it has a response."""
+"""Keep workers in step by event time: a worker that reports its progress blocks until it may continue."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SharedAligner:
-    """A thread-safe wrapper of the event-time Aligner. Workers use the instance on shard 0."""
+    """A thread-safe Aligner, which keeps workers in step by event time. Workers use the one on shard 0."""
 
     def __init__(self) -> None:
         self._aligner = Aligner()
@@ -23,7 +23,7 @@ class SharedAligner:
     def report(
         self, report: Report, wait_s: float, clock: Clock, trained: Trained
     ) -> Window | None:
-        """Record a worker's progress, and return its next event-time window, or None on timeout."""
+        """Record a worker's progress. Return the event-time range it may train on next, None on timeout."""
         aligner, deadline_s = self._aligner, clock.monotonic_s() + wait_s
         with self._changed:
             while True:
@@ -38,6 +38,6 @@ class SharedAligner:
                     return None
 
     def state(self) -> tuple[float, int]:
-        """Return the workers' event-time spread in seconds, and the number of lagging batches."""
+        """Return how many seconds apart the workers are in event time, and the number of late batches."""
         with self._changed:
             return self._aligner.spread_s, self._aligner.batches_behind

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 
 class ShardAccess:
-    """A thread-safe ShardData that delegates to the shard that this process currently holds.
+    """A thread-safe proxy that forwards reads and gradient updates to the shard that this process holds.
 
     Calls raise NotLeadingError if the process holds no shard or has been closed.
     """
 
     def __init__(self, instance: str, clock: Clock) -> None:
-        """Create an empty instance. `instance` names the process in error messages."""
+        """Start without a shard. `instance` is the name of this process in error messages."""
         self._instance = instance
         self._clock = clock
         self._held: ConcurrentShard | None = None
@@ -41,14 +41,16 @@ class ShardAccess:
         if (held.number, held.shards) != (shard, shards):
             raise self._not_leading(
                 f"{requested} of shard {shard} of {shards}",
-                f"it holds shard {held.number} of {held.shards}",
+                f"the process holds shard {held.number} of {held.shards}",
             )
         if requested in LEADERS_CALLS and not held.is_leading:
-            raise self._not_leading(requested, f"it does not lead shard {shard} of {shards}")
+            raise self._not_leading(
+                requested, f"the process is not the leader of shard {shard} of {shards}"
+            )
         if requested in LEADERS_CALLS and generation not in (None, held.generation):
             raise self._not_leading(
-                f"{requested} at generation {generation}",
-                f"it leads at generation {held.generation}",
+                f"{requested} with fencing token {generation}",
+                f"the current leader has fencing token {held.generation}",
             )
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
@@ -58,11 +60,11 @@ class ShardAccess:
         return self._holding("a push").push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Train on examples one at a time. Only callers in this process can use this."""
+        """Train the shard on examples one at a time. This method is not available to remote callers."""
         return self._holding("a push").learn_examples(examples)
 
     def weights(self, most_rows: int) -> ShardWeights | None:
-        """Copy the weights. Only callers in this process can use this."""
+        """Return a copy of the shard's weights. This method is not available to remote callers."""
         return self._holding("a pull").weights(most_rows)
 
     def positions(self) -> Positions:
@@ -77,7 +79,7 @@ class ShardAccess:
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None
     ) -> list[Block]:
-        """Return the blocks after a cursor. `unless` ends the wait early (see wake_readers())."""
+        """Return the model updates after version `after`. Stop waiting if woken and `unless()` is true."""
         return self._holding("its blocks").read(after, wait_s, unless)
 
     def wake_readers(self) -> None:

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class StandbyBootstrap:
-    """A factory for the initial state of one shard's standby. Its methods raise PsError on failure.
+    """A builder of the initial state of a standby (a shard's backup copy). Methods raise PsError on failure.
 
-    manifest: The checkpoint for the first attempt, or None to start empty. Later attempts use the newest
-        checkpoint, as does the first if `newest` is set.
+    manifest: The checkpoint for the first attempt, or None to start empty. Retries use the newest checkpoint.
+    newest: Whether the first attempt also uses the newest checkpoint.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class StandbyBootstrap:
         return self._hold(shard, self._shards)
 
     def saved(self) -> Cursor | None:
-        """Return the shard's cursor in the newest checkpoint, or None if there is no checkpoint."""
+        """Return the shard's model version in the newest checkpoint, or None if there is no checkpoint."""
         try:
             manifest = newest_manifest(self._store(), self._shards)
         except (NoCheckpointError, NoStoreError):

@@ -50,7 +50,7 @@ class CheckpointAges:
         self._made_s: dict[Cursor, float] = {}
 
     def __len__(self) -> int:
-        """Return the number of this process's checkpoints that are being tracked."""
+        """Return how many of the checkpoints that this process wrote are being tracked."""
         return len(self._made_s)
 
     def record(self, manifest: Manifest) -> None:

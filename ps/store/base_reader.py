@@ -41,14 +41,18 @@ class FileRanges:
     def read(self, offset: int, size: int) -> bytes:
         data = self._location.read_range(self.name, offset, size)
         if len(data) != size:
-            raise CorruptFileError(self.name, f"is truncated after {offset + len(data):,} bytes")
+            raise CorruptFileError(
+                self.name, f"the file is truncated after {offset + len(data):,} bytes"
+            )
         return data
 
     def read_into(self, offset: int, buffer: U8) -> None:
         """Fill a contiguous uint8 buffer with the bytes at `offset`."""
         found = self._location.read_into(self.name, offset, buffer.data)
         if found != buffer.size:
-            raise CorruptFileError(self.name, f"is truncated after {offset + found:,} bytes")
+            raise CorruptFileError(
+                self.name, f"the file is truncated after {offset + found:,} bytes"
+            )
 
 
 # This covers the footer of most base files, which saves one read.
@@ -79,8 +83,8 @@ class BaseReader:
         if (self._footer.shard, found) != (shard, at):
             raise CorruptFileError(
                 self.name,
-                f"unexpectedly holds the base snapshot of shard {self._footer.shard} at epoch "
-                f"{found.epoch} of generation {found.generation}",
+                f"the file name does not match its content, a snapshot of shard {self._footer.shard} at "
+                f"model version {found.epoch} (fencing token {found.generation})",
             )
 
     @property
@@ -89,7 +93,7 @@ class BaseReader:
 
     @property
     def tables(self) -> Mapping[str, BaseTable]:
-        """The shape and the sections of every table."""
+        """The row shape of every embedding table in the snapshot file, and the file sections that hold it."""
         return self._footer.tables
 
     @property
@@ -178,7 +182,9 @@ class BaseReader:
     def _read_footer(self) -> Footer:
         size = self._ranges.size_bytes
         if size < base_format.PRELUDE_BYTES + base_format.TRAILER_BYTES:
-            raise CorruptFileError(self.name, f"is too short for a base snapshot ({size} bytes)")
+            raise CorruptFileError(
+                self.name, f"the file is too short to be a shard snapshot ({size} bytes)"
+            )
         base_format.check_prelude(self.name, self._ranges.read(0, base_format.PRELUDE_BYTES))
         tail = self._ranges.read(max(0, size - _TAIL_BYTES), min(size, _TAIL_BYTES))
         trailer = tail[-base_format.TRAILER_BYTES :]

@@ -38,13 +38,12 @@ def reshard_bases(
     on_progress: Callable[[int, int], None] | None = None,
     run_tasks: RunTasks = run_in_place,
 ) -> tuple[tuple[ShardChain, ...], int]:
-    """Write a base snapshot at cursor `at` for each new shard. Return the shards' file lists and total size.
+    """Reshard a checkpoint: write a full snapshot of each new shard. Return their file lists and total size.
 
-    Rows are streamed within memory_bytes (ps.store.rebase), without building shards. The shard count may stay
-    the same. Raises the errors of compact(), or SpecError if the old shards are empty or at different
-    offsets.
+    Rows are streamed within memory_bytes (ps.store.rebase). The shard count may stay the same. Raises the
+    errors of compact(), or SpecError if the old shards are empty or at different stream offsets.
 
-    at: A cursor that no existing file uses.
+    at: The model version of the new snapshots. No existing file may use it.
     reset_filter: Converts the copied data. source: The manifest's store, if it is not `location`.
     on_progress: Called with the bytes written so far and the estimated total.
     run_tasks: Runs one task per old shard, and then one per new shard.
@@ -83,7 +82,7 @@ def reshard_bases(
 
 
 class _Survey(NamedTuple):
-    """An old shard's header, file size, and model fingerprints by generation."""
+    """The header, file size and model fingerprints of one shard, as read before resharding."""
 
     header: Block
     size_bytes: int
@@ -97,7 +96,7 @@ def _survey(
     location: Location,
     _: OnWritten,
 ) -> _Survey:
-    """Read an old shard's header, which requires reading all its blocks."""
+    """Read the header of a shard before resharding, which requires reading all its incremental files."""
     models = dict(known)
     reader = ChainReader(source or location, chain, models)
     header = reader.header()
@@ -107,7 +106,7 @@ def _survey(
 
 
 def _shared_buckets(shard: int, shards: int, old_shards: int) -> dict[int, BucketRange]:
-    """Return the buckets that a new shard takes from each old shard."""
+    """Return the hash buckets that a new shard takes over from each old shard when resharding."""
     own = bucket_ranges(shards)[shard]
     return {
         number: BucketRange(max(own.first, old.first), min(own.end, old.end))
@@ -124,7 +123,6 @@ def _new_header(
     at: Cursor,
     positions: Positions,
 ) -> Block:
-    """Build a new shard's header. `sources` are the old shards whose rows it takes."""
     shard_map = even_shard_map(shards)
     return combined_header(
         headers,

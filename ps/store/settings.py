@@ -92,7 +92,7 @@ class StoreSection:
     )
 
     def interval_s(self, sync_interval_s: float) -> float:
-        """Return the wall time between checkpoints, given the time between sync epochs."""
+        """Return the seconds between checkpoints, given the seconds between model versions."""
         if self.checkpoint_every_s is None:
             return max(sync_interval_s, _CHECKPOINT_S)
         return self.checkpoint_every_s

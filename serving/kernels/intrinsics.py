@@ -68,8 +68,7 @@ def fence_release(typingctx: Any) -> Any:
 
 @intrinsic
 def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: Any) -> Any:
-    """Compare 8 index entries at once. Set result bit k if entry k & mask == wanted, and bit 8 + k if it is
-    0.
+    """Compare 8 entries. Set result bit k if entry k & mask == wanted, and bit 8 + k if entry k is 0.
 
     `index` is the first entry's offset and must be a multiple of 8. The array must be aligned to 64 bytes.
     """

@@ -85,7 +85,7 @@ class RowFormat(NamedTuple):
 
 @inlined
 def area_of(arrays: RowArrays, word: Int) -> Int:
-    """Return the offset of the active one of the two index buffers, given the value of header[INDEX]."""
+    """Return the offset of the hash index that is in use (there are two). `word` is header[INDEX]."""
     area: Int = (word >> LINES_BITS & 1) * (arrays.entries.shape[0] // 2)
     return area
 
@@ -98,7 +98,7 @@ def hash_of(arrays: RowArrays, fid: np.uint64) -> np.uint64:
 
 @inlined
 def home_of(mixed: np.uint64, lines: Int) -> Int:
-    """Return the index bucket where a lookup starts, from the low half of the hash (Lemire 2019)."""
+    """Return the hash table bucket in which the search for a key starts, given its hash (Lemire 2019)."""
     return np.int64(((mixed & _SLOT_BITS) * np.uint64(lines)) >> _SHIFT_32)
 
 
@@ -110,7 +110,7 @@ def tag_of(mixed: np.uint64) -> np.uint64:
 
 @inlined
 def entry_of(version: Int, tag: np.uint64, slot: Int) -> np.uint64:
-    """Build an index entry. It keeps the low 16 bits of `version`, a value of header[WRITES]."""
+    """Pack a write counter (its low 16 bits), a hash tag and a storage slot into one 64-bit index entry."""
     return (np.uint64(version) << _SHIFT_48) | tag | np.uint64(slot)
 
 

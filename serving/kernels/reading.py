@@ -71,7 +71,7 @@ def _read_slot(
     out: F32,
     at: Int,
 ) -> Int:
-    """Copy the row that an index entry references, and return whether it is valid, expired or outdated."""
+    """Copy an embedding row, and return whether the copy is valid, expired or changed while being read."""
     slot = slot_of(entry)
     result = _OTHER
     if fid_in(arrays, form, slot) == fid:
@@ -321,7 +321,7 @@ TableArguments = tuple[I64, U64, U32, F32, U16, U8, U8, I64, U8, I64]
 
 
 def table_arguments(arrays: RowArrays, form: RowFormat, rules: ReadRules) -> TableArguments:
-    """Flatten a table into the leading arguments of read(). Named tuples would cost numba 4 us per call."""
+    """Flatten a table into the first arguments of read(), because named tuples cost numba 4 us per call."""
     of_rules = (
         rules.init_kind,
         rules.leading_zeros,

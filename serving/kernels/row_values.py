@@ -79,7 +79,7 @@ def is_overdue(
 
 @inlined
 def read_initial(form: RowFormat, rules: ReadRules, fid: np.uint64, out: F32, at: Int) -> None:
-    """Write the value of a feature ID that has no row, which is the same as in training."""
+    """Write the initial embedding of a feature ID that has no row, the same one that training would use."""
     if has_admission(fid, rules.admit_slot_policy):
         for column in range(form.width):
             store(out, at + column, np.float32(0.0))

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class ServingProcess:
-    """The parent's record of a child. known: The shared-memory segments it has received. reported: The model
-    shards last sent to it. heard_s: The time of its last message, or None while a message is being handled.
+    """The parent's record of a child serving process, and of the shared memory and shards sent to that child.
+
+    `heard_s` is the time of the child's last message, or None while a message is being handled.
     """
 
     pid: int

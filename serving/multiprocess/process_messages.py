@@ -33,7 +33,7 @@ class ServedSet:
 
 @dataclass(frozen=True, slots=True)
 class Withdraw:
-    """Tells a serving process to report NOT_SERVING but keep serving."""
+    """A message that tells a serving process to report NOT_SERVING to health checks but keep serving."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,31 +55,31 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """Reports that the process has started, and will listen once it has a model."""
+    """A message from a serving process: it has started, and will accept connections once it has a model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """Reports that the process is serving requests."""
+    """A message in which a serving process tells its parent that it is now serving requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartFailed:
-    """Reports that the process cannot start or cannot listen."""
+    """A message in which a serving process tells its parent that it failed to start or to open its port."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsReport:
-    """The process's cumulative metrics."""
+    """A message that carries a serving process's cumulative metrics to its parent process."""
 
     metrics: Sequence[Metric]
 
 
 @dataclass(frozen=True, slots=True)
 class ImpressionBatch:
-    """Impressions for the parent process to write. It replies with Written."""
+    """A message with impressions for the parent process to log. The parent replies with a Written message."""
 
     records: pa.RecordBatch
 

@@ -28,7 +28,7 @@ class IvfIndex:
     """An inverted-file (IVF) index for approximate top-k search of the catalog. One writer, many readers."""
 
     def __init__(self, items: Items) -> None:
-        """Train the clusters on the items, without adding any yet. Raises MissingExtraError."""
+        """Fit the index's clusters to the item embeddings, but add no items. Raises MissingExtraError."""
         self._faiss = faiss = import_extra("faiss", "search", "approximate search")
         faiss.omp_set_num_threads(1)
         self.began_with, width = len(items.fids), items.tiles.shape[1]

@@ -110,7 +110,7 @@ class ShardVersion(Struct):
 
 
 class ModelVersion(Struct):
-    """The version of a server's weights. `model` changes when the job's features or model do."""
+    """The version of a server's weights. The `model` fingerprint changes if the features or model type do."""
 
     model: str
     shards: list[ShardVersion]

@@ -149,7 +149,7 @@ class ServingMetrics:
         return request_counts(sample[:3] for family in families for sample in family.samples)
 
     def answers_by_model(self) -> dict[str, int]:
-        """Return the number of predictions by model, counted while the server has had several models."""
+        """Return each model's prediction count, which grows only while the server has several models."""
         return {
             sample.labels["model"]: int(sample.value)
             for metric in self.answers.collect()
@@ -158,12 +158,12 @@ class ServingMetrics:
         }
 
     def collect(self) -> tuple[()]:
-        """Flush pending observations before the real metrics are collected. Returns no metrics itself."""
+        """Add buffered measurements to the Prometheus metrics before a scrape, and return no samples."""
         self._count()
         return ()
 
     def _count(self) -> None:
-        """Flush pending observations into the metrics. Thread-safe."""
+        """Add the buffered request measurements to the Prometheus metrics. Thread-safe."""
         with suppress(IndexError):
             while True:
                 method, code, seconds = self._calls.popleft()

@@ -31,7 +31,7 @@ class FollowedModel:
 
 @dataclass(frozen=True, slots=True)
 class ServedModels:
-    """The desired models of a server: the main (`live`) model, traffic shares, and models from other jobs."""
+    """The models that a server should serve: the main model, other jobs' models, and their traffic shares."""
 
     version: int
     live: str
@@ -41,9 +41,9 @@ class ServedModels:
 
 @dataclass(frozen=True, slots=True)
 class ModelStatus:
-    """The status of one model on a server. answers: Predictions served while the server had several models.
+    """The status of one model on a server. `fault` is the model's current error, or None.
 
-    newest_event_ts_us: The time of the newest event trained on. fault: The model's current error, or None.
+    `answers` counts the model's predictions, but only while the server has several models.
     """
 
     name: str
@@ -57,8 +57,9 @@ class ModelStatus:
 
 @dataclass(frozen=True, slots=True)
 class ModelsReport:
-    """A server's report on its models. version: The ServedModels.version that it has applied, or 0. live: The
-    model that gets the main traffic, which is the job's own model until the desired model is ready.
+    """A server's report on its models. `version` is the last ServedModels.version that it applied, or 0.
+
+    `live` names the main model, which is the job's own model until a requested replacement is ready.
     """
 
     version: int = 0

@@ -171,7 +171,7 @@ def test_an_epoch_is_numbered_upwards_only() -> None:
     shard.seal(0, 7)
     before = shard.digest()
     for wrong in (7, 6, 0):
-        with pytest.raises(SpecError, match="cannot be sealed after"):
+        with pytest.raises(SpecError, match="must be higher than version"):
             shard.begin_seal(0, wrong)
     assert not shard.is_sealing
     assert (shard.cursor, shard.digest()) == (Cursor(7, 0), before)

@@ -77,7 +77,7 @@ def calibration_of(blocks: Blocks) -> float | None:
 
 
 def _difference(one: F64, other: F64, level: float) -> Difference | None:
-    """Return a metric's difference and margin, from its overall and leave-one-block-out values."""
+    """Return the difference in a metric between two models, with a jackknife confidence margin."""
     apart = one - other
     if math.isnan(apart[0]):
         return None
@@ -100,7 +100,7 @@ def _calibrations(blocks: Blocks) -> F64:
 
 
 def _ratio(above: F64, below: F64) -> F64:
-    """Return float64[1 + n]: sum(above) / sum(below), then its n leave-one-block-out values."""
+    """Return sum(above) / sum(below), followed by the n ratios that each omit one element (jackknife)."""
     with np.errstate(divide="ignore", invalid="ignore"):
         found: F64 = sums_without_each(above) / sums_without_each(below)
     found[~np.isfinite(found)] = np.nan

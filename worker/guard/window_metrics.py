@@ -1,4 +1,4 @@
-"""The metrics that the guard computes for a window, each with its sampling noise."""
+"""The data and model quality metrics that anomaly detection monitors, with their standard errors."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class WindowMetrics:
 
 
 class MetricSet:
-    """The metrics that the anomaly guard monitors, such as "missing of price", and their thresholds.
+    """The metrics that anomaly detection monitors, such as a column's missing rate, and their thresholds.
 
     least: float64[n], the smallest change that can raise an alarm.
     overdispersion: float64[n], divided by the square root of the visitor count and added to `least`.
@@ -73,9 +73,9 @@ class MetricSet:
         )
 
     def of(self, seen: Observation, references: F64) -> WindowMetrics:
-        """Compute the metrics of an observation.
+        """Compute the monitored metrics from the summary (`seen`) of one window of training data.
 
-        `references` is float64[k, columns, BUCKETS, 2]: baseline distributions, of which the nearest is used.
+        references: float64[k, columns, BUCKETS, 2], baseline distributions. Drift is measured to the nearest.
         """
         sums, sample = Sums(*seen.sums.tolist()), max(seen.sample, _TINY)
         chance = 1 / np.sqrt(sample)
@@ -99,13 +99,13 @@ class MetricSet:
         return WindowMetrics(np.concatenate(values), np.concatenate(noises))
 
     def counts(self, usual: F64) -> Bool:
-        """Return a mask of the metrics to check, excluding value metrics of nearly constant columns."""
+        """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
         found = np.ones(len(self.names), np.bool_)
         found[self._varying] = share_of(usual[self._heaviest]) < _VARIED
         return found
 
     def comparable(self, values: F64) -> F64:
-        """Return metric values on the scale used for comparison: the positive rate becomes log odds."""
+        """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""
         scaled = values.copy()
         share = np.clip(share_of(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
         scaled[..., LABEL] = np.log(share / (1 - share))
@@ -185,7 +185,6 @@ def _distance(shares: F64, references: F64) -> F64:
 
 
 def _bias(present: F64, totals: F64) -> F64:
-    """Return the Jensen-Shannon divergence that sampling noise alone is expected to cause, per column."""
     filled = (present > 0).sum(axis=1)
     found: F64 = filled / (8 * np.log(2) * totals)
     return found

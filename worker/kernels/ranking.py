@@ -28,8 +28,7 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
 def rank_impressions(
     scores: F32, clicked: Bool, begins: I64, ideal: F64, unit: float, sums: I64
 ) -> None:
-    """Compute each impression's counts, AUC, nDCG and reciprocal rank, and write them to `sums` (int64[m,
-    7]).
+    """Write each impression's counts, AUC, nDCG and reciprocal rank to `sums` (int64[m, 7]).
 
     scores: float32[n], descending within an impression. begins: int64[m + 1], impression offsets.
     ideal: float64[k + 1], the DCG of i clicks in the top positions. Metrics average over all orders of ties.

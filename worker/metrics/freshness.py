@@ -25,9 +25,9 @@ _KEEP_WINDOWS = 500
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """The metrics of the live and the frozen model on one sample of the stream.
+    """The metrics of the continuously trained (live) model and an older frozen copy on the same examples.
 
-    The frozen model is 1 to 1.5 times `frozen_s` old in event time. `windows` holds (live, frozen) pairs.
+    The copy is 1 to 1.5 times `frozen_s` old in event time. `windows` holds (live, frozen) pairs.
     """
 
     frozen_s: float
@@ -37,13 +37,13 @@ class Freshness:
 
     @property
     def gain(self) -> float | None:
-        """The frozen model's log loss minus the live model's, or None if nothing was compared."""
+        """The log loss of a frozen older copy minus that of the live model, or None without examples."""
         if self.live.log_loss is None or self.frozen.log_loss is None:
             return None
         return self.frozen.log_loss - self.live.log_loss
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the total metrics by name."""
+        """Return the overall metrics of the live model and its frozen copy as a dictionary."""
         return {
             "frozen_s": self.frozen_s,
             "examples": self.live.examples,
@@ -54,10 +54,10 @@ class Freshness:
 
 
 class FreshnessMetrics:
-    """Sums of both models' predictions, in total and per event-time window. Not thread-safe."""
+    """Running metrics of the live model and its frozen copy, in total and per window. Not thread-safe."""
 
     def __init__(self, frozen_s: float, window_us: int | None, lateness_us: int) -> None:
-        """Create empty metrics. If `window_us` is None, only totals are kept."""
+        """Create empty metrics. If `window_us` is None, keep only totals, not per-window metrics."""
         self._frozen_s = frozen_s
         self._totals = [ScoreSums(1, _TOTAL_BINS) for _ in range(2)]
         self._windows = [
@@ -69,7 +69,7 @@ class FreshnessMetrics:
     def update(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
-        """Add the live and frozen models' predictions for the same examples, skipping any with a NaN."""
+        """Record the predictions of the live model and of its frozen copy. Skip examples with a NaN."""
         logits = [logits_of(live), logits_of(frozen)]
         good = ~np.isnan(logits[0]) & ~np.isnan(logits[1])
         units = None

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def sums_without_each(values: F64) -> F64:
-    """Return the sum over all n blocks of data, followed by each leave-one-out sum: float64[1 + n, ...]."""
+    """Return the total of n data blocks, then the n totals that each omit one block: float64[1 + n, ...]."""
     total = values.sum(axis=0, keepdims=True)
     return np.concatenate([total, total - values])
 

@@ -100,7 +100,7 @@ class Popularity:
         self._add(keys, rows)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Start from saved click counts, which are used for scoring but excluded from to_dict()."""
+        """Start from restored click counts, which are used to score items but left out of to_dict()."""
         known = Popularity()
         known.load(state)
         keys, rows = known._counted()
@@ -130,7 +130,6 @@ class Popularity:
         self._set(keys, rows, None)
 
     def _set(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
-        """Replace the click counts, with room for `more` items. `before` holds counts from a saved state."""
         # Allocate little, because merging the workers' reports creates many of these objects.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
@@ -150,7 +149,7 @@ class Popularity:
             self._set(self._keys[:known], self._rows[:known], before, more)
 
     def _find(self, keys: U64) -> I64:
-        """Return each key's row as int64[n], allocating new rows, or -1 if the table is full."""
+        """Return each item's row in the click count table (int64[n]), adding new items; -1 if it is full."""
         places = np.empty(len(keys), np.int64)
         self._known = find_rows(keys, self._keys, self._index, self._known, places)
         return places
@@ -174,7 +173,7 @@ class Popularity:
         self._rows.view(_ROW)[:, 0][places] = own.view(_ROW)[:, 0]
 
     def _forget(self) -> None:
-        """Keep only the most clicked items, up to half of the capacity."""
+        """Drop the least clicked items from the click count table, until it is at most half full."""
         rows = self._rows[: self._known]
         both = [rows] if not len(self._before) else [rows, self._before[: self._known]]
         now = max(int(one[0, LAST]) for one in both)

@@ -121,7 +121,7 @@ def merged(
 def _filled(
     active: Sequence[_Reading], most_open: int, waiting_records: int, failures: list[SourceError]
 ) -> list[_Reading]:
-    """Refill empty buffers, and return the partitions that have not ended. Open files stay open."""
+    """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
     room = most_open - sum(one.is_open for one in active)
     filled = []
@@ -153,7 +153,7 @@ class _Reading:
 
     @property
     def keys(self) -> I64:
-        """The merge keys of the next buffered records, of which there is at least one after fill()."""
+        """The event-time sort keys of the next buffered records. Not empty after a successful fill()."""
         if not self._waiting:
             return np.empty(0, np.int64)
         first = self._waiting[0]
@@ -197,7 +197,7 @@ class _Reading:
             # The error recurs once the earlier records have been taken.
 
     def count_to(self, limit: tuple[int, int]) -> int:
-        """Return how many buffered records sort at or before `limit`, an (event time, partition rank) pair."""
+        """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""
         key, rank = limit
         return int(np.searchsorted(self.keys, key, "right" if self.rank <= rank else "left"))
 
@@ -252,7 +252,7 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
 
 
 def _alone(part: TimedChunk, place: int) -> MicroBatch:
-    """Build a micro-batch from one partition's chunk without copying."""
+    """Build a training batch from a chunk of a single partition, without copying the records."""
     chunk = part.chunk
     shift = place - chunk.span.begin
     return MicroBatch(

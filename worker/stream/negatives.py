@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def sampled(
     records: MicroBatch, batch: Batch, sampling: NegativeSampling
 ) -> tuple[MicroBatch, Batch, I64 | None]:
-    """Keep all positives and a sampled fraction of the negatives. The stream offsets still cover all.
+    """Downsample negative examples and keep all positives. Dropped records still count as consumed.
 
     Returns the kept records, the matching batch, and the kept row indices, or None if all were kept.
     """

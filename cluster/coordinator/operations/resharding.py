@@ -51,11 +51,11 @@ def reshard(
 
     1. Create instances for the new shards, while training and other operations continue.
     2. Take the operation lock `turn`, and pause the workers with all shards at the same stream offsets.
-    3. Commit the current state.
-    4. Write base snapshots of the new shards, under a new generation (fencing token).
+    3. Commit a checkpoint of the old shards.
+    4. Write full snapshots of the new shards, under a new fencing token.
     5. Restore each new shard, if possible in a process that is not a leader.
-    6. Make those processes the leaders, at the next generation.
-    7. Commit the new base snapshots.
+    6. Make those processes the leaders, with the next fencing token.
+    7. Commit the new snapshots.
     8. Publish the new leaders atomically.
     9. Resume the workers, and stop surplus instances once the replicas have switched.
 
@@ -83,7 +83,7 @@ def reshard(
 
 
 def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> ReshardReport:
-    """Validate the request again and reshard while the operation lock is held (steps 2 to 8 of reshard())."""
+    """Reshard the job while the operation lock is held, after validating the request again."""
     job = coordinator.job
     store, specs = _checked(coordinator, shards)
     before = job.shards
@@ -180,8 +180,8 @@ def _checked(
         )
     if not job.publishing.is_on:
         raise SpecError(
-            "cannot reshard while publishing is paused, because replicas must switch to the new "
-            "shards; resume publishing first"
+            "cannot reshard while publishing is paused, because replicas need model updates to switch "
+            "to the new shards; resume publishing first"
         )
     return store, job.plan.shard_specs(shards)
 
@@ -199,7 +199,9 @@ def _restored(
         led = job.leaders.of(spec.shard)
         found = [one.instance for one in leadership.candidates(spec.shard)]
         if not found:
-            raise ShardUnavailableError(f"shard {spec.shard} of {len(specs)}", "no process is up")
+            raise ShardUnavailableError(
+                f"shard {spec.shard} of {len(specs)}", "no process is running for this shard"
+            )
         idle = [instance for instance in found if led is None or instance.name != led.instance.name]
         instances[spec.shard] = (idle or found)[0]
     answers = job.fanout.each(

@@ -27,7 +27,7 @@ _POLL_S = 0.1
 
 
 def prepare_snapshot(coordinator: Coordinator, name: str, requested: WaitReporter) -> None:
-    """Validate the name and wait for the store, without blocking other operations."""
+    """Validate a snapshot name, and wait for any checkpoint in progress without blocking other operations."""
     requested.waits_for("the store")
     check_name(coordinator.job.store.checkpoints("a snapshot"), name)
     await_checkpoint(coordinator, requested)
@@ -60,7 +60,7 @@ def commit_present(
     """Return a checkpoint of the shards' current state. The workers must be paused.
 
     Unless `forced`, reuses the newest checkpoint if nothing changed. Raises JobBusyError if the shards'
-    positions differ, NoCheckpointError if nothing was ever trained, or OperationCancelledError.
+    stream offsets differ, NoCheckpointError if nothing was ever trained, or OperationCancelledError.
     """
     checkpoints = coordinator.checkpoints
     manifest = (
@@ -72,7 +72,8 @@ def commit_present(
         manifest = coordinator.job.store.checkpoints("a checkpoint").present()
     if not manifest.aligned:
         raise JobBusyError(
-            f"at epoch {manifest.at.epoch} the shards are not at the same stream position yet; try again"
+            "the shards have trained up to different stream offsets at model version "
+            f"{manifest.at.epoch}; try again"
         )
     return manifest
 
@@ -91,7 +92,7 @@ def check_name(store: CheckpointStore, name: str) -> None:
         )
     if name == LAST_GOOD:
         raise SpecError(
-            f"the snapshot name {name!r} is reserved for the guard; choose another name"
+            f"the snapshot name {name!r} is reserved for the anomaly guard; choose another name"
         )
     with store.reading() as catalog:
         if name in catalog.survey().pins:
@@ -107,7 +108,7 @@ def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoi
         at = next((point.at for point in catalog.checkpoints() if point.at.epoch >= epoch), None)
         if at is None:
             raise NoCheckpointError(
-                f"epoch {epoch} is not in store {store.url}; check the store's status"
+                f"store {store.url} has no checkpoint at or after model version {epoch}; check its status"
             )
         pin_snapshot(catalog, name, at, now_us=clock.now_us())
         return _named(catalog, name)

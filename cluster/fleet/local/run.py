@@ -40,7 +40,7 @@ _WHOLE_S = 3_600.0
 
 
 class LocalRun:
-    """A single-process run that trains on the plan's source and optionally serves the model.
+    """A job that runs in a single process, where it trains the model and optionally serves it.
 
     With a store, it resumes from the newest checkpoint. Call start_servers(), run() and close() from one
     thread. The stop event may be set from any thread or a signal handler.
@@ -63,9 +63,9 @@ class LocalRun:
         """Reserve the ports, then become the job's coordinator. Raises as JobPorts and Coordinator do.
 
         notify: Receives messages for the user, from any thread. on_batch: Called in the workers' threads.
-        open_stream: Overrides the plan's stream.
-        prepare: Called after the store is acquired and validated, before weights are read.
-        waiting: The state of a process that waited for the lease. This run takes over its replicas.
+        open_stream: Replaces the job's configured data source.
+        prepare: Called after the checkpoint store is locked and validated, before weights are read.
+        waiting: Set if this process waited for the checkpoint store lock. The run takes over its replicas.
         """
         if not serve:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))
@@ -145,8 +145,7 @@ class LocalRun:
     def start_servers(self) -> None:
         """Restore the shards, and start the admin service, the events service and the replicas.
 
-        Raises AdminStartError, EventsStartError, ServerStartError or StoreError. Call close() in that case
-        too.
+        Raises AdminStartError, EventsStartError, ServerStartError or StoreError. Even then, call close().
         """
         if self.fleet.replicas and self._loop is not None:
             # Accept events first, because loading the model may take long.
@@ -257,7 +256,6 @@ class LocalRun:
         return None
 
     def _pause(self) -> None:
-        """Report progress if it is due, then wait briefly for a heartbeat."""
         now_s = self._clock.monotonic_s()
         if self._on_progress is not None and now_s - self._reported_s >= _PROGRESS_INTERVAL_S:
             self._reported_s = now_s
@@ -274,7 +272,6 @@ class LocalRun:
         raise error
 
     def _finish(self, *, to_end: bool = False) -> RunProgress:
-        """Stop the job gracefully and save it. See Coordinator.stop for `to_end`. Raises UnsavedError."""
         self.coordinator.job.lifecycle.woken.set()
         try:
             try:

@@ -60,8 +60,7 @@ class EventsPlace:
 
 
 def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
-    """Choose the machine for the events service: the one that stores the event streams, or else one with
-    capacity.
+    """Choose the events service's machine: the one that stores the event streams, or any with capacity.
 
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """

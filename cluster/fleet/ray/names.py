@@ -28,7 +28,7 @@ def shard_group_name(job: str, shard: int) -> str:
 
 
 def replica_name(job: str, number: int, run: int) -> str:
-    """Return a replica's actor name. The run number `run` distinguishes new replicas from those they replace."""
+    """Return a replica's Ray actor name. `run` distinguishes new replicas from the ones they replace."""
     return f"{job}.replica-{number}" + (f".{run}" if run else "")
 
 

@@ -128,7 +128,7 @@ def test_only_who_leads_takes_pulls_and_pushes(world: World) -> None:
     generation = server.hello().cursor.generation  # type: ignore[union-attr]
     server.check(0, 1, "push", generation)
     server.check(0, 1, "read", generation - 1)
-    with pytest.raises(NotLeadingError, match=f"it leads at generation {generation}"):
+    with pytest.raises(NotLeadingError, match=f"leader has fencing token {generation}"):
         server.check(0, 1, "push", generation - 1)
 
 

@@ -203,7 +203,7 @@ def test_a_misnamed_base_is_detected() -> None:
     files, location, _ = stored()
     for shard, at in ((1, AT), (2, Cursor(9, 2)), (2, Cursor(8, 1))):
         files.files[base_name(shard, at)] = files.files[NAME]
-        with pytest.raises(CorruptFileError, match="holds the base snapshot of shard 2"):
+        with pytest.raises(CorruptFileError, match="its content, a snapshot of shard 2"):
             BaseReader(location, shard, at)
 
 
