@@ -81,7 +81,6 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 
 def _metrics(file: Path) -> dict[str, int]:
-    """Parse a file whose lines each hold a name and a number."""
     lines = (line.split() for line in _text(file).splitlines())
     return {words[0]: int(words[1]) for words in lines if len(words) > 1 and words[1].isdecimal()}
 
@@ -91,7 +90,6 @@ def _words(file: Path) -> list[str]:
 
 
 def _text(file: Path) -> str:
-    """Read a kernel file, or return "" if it is missing or unreadable."""
     try:
         return file.read_text(encoding="ascii", errors="replace")
     except OSError:

@@ -336,7 +336,7 @@ def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_js
     from trilith.cluster.admin.offline.store import OfflineStore
 
     if plan.store is None:
-        raise NoStoreError("reading a slot")
+        raise NoStoreError("listing a feature's top IDs")
     store = OfflineStore.at(plan.store.url)
     manifest = store.manifest(epoch)
     number = _slot_number(slot, manifest.description.features or ())

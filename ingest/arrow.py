@@ -47,16 +47,13 @@ def arrow_array(values: npt.NDArray[np.generic]) -> ArrowArray:
 
 
 def list_array(offsets: I32, values: npt.NDArray[np.generic]) -> ArrowArray:
-    """Build a list array whose element i is values[offsets[i]:offsets[i + 1]]."""
+    """Build an Arrow list array whose element i is values[offsets[i]:offsets[i + 1]]."""
     arrays = cast("Any", (pa.array(cast("Any", offsets)), pa.array(cast("Any", values))))
     return cast("ArrowArray", pa.ListArray.from_arrays(*arrays))
 
 
 def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
-    """Return the rows for which `mask` is True.
-
-    Columns that Arrow cannot filter, such as string views, are converted to simpler types.
-    """
+    """Return the rows where `mask` is True, simplifying column types that Arrow cannot filter."""
     chosen = cast("pa.BooleanArray", arrow_array(mask))
     try:
         return batch.filter(chosen)
@@ -74,10 +71,7 @@ def one_batch(table: pa.Table) -> pa.RecordBatch:
 
 
 def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """Concatenate one or more batches, unifying column types that differ.
-
-    A single batch is returned unchanged. Missing columns are filled with nulls.
-    """
+    """Concatenate one or more batches, unifying column types and filling missing columns with nulls."""
     if len(batches) == 1:
         return batches[0]
     if any(batch.schema != batches[0].schema for batch in batches):

@@ -158,8 +158,8 @@ class BrokenPartitionsError(SourceError):
 class UnusableDataError(WorkerError):
     """Too many records of a stream are unusable for training.
 
-    records, unusable: How many records were checked, and how many of them were unusable.
-    reason, count, value: The most common reason, its number of records, and their most common value.
+    records: The number of records checked. unusable: How many of them were unusable.
+    reason: The most common reason. count: Its number of records. value: Their most common offending value.
     """
 
     def __init__(

@@ -177,7 +177,7 @@ class Defaults:
         return self.loss.variable not in self.learned.description.dense
 
     def _of_store(self, table: str) -> Optimizer | None:
-        """Return the optimizer that the store's table uses, if it differs from the current default."""
+        """Return the optimizer that a saved table was trained with, if it is not the current default."""
         if self.learned is None or table not in self.learned.description.tables:
             return None
         name = self.learned.description.tables[table].optimizer

@@ -48,9 +48,9 @@ _TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings
 
 
 def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
-    """Return a reader for all columns of a file, in format `kind` or else by the file's extension.
+    """Return a reader for all of a file's columns. Raises SourceSpecError if its format is unknown.
 
-    Raises SourceSpecError if the format is unknown.
+    kind: The file format, or None to infer it from the extension.
     """
     match kind or _format_of(file):
         case "csv":

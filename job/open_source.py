@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 class NoSource:
-    """An empty source, for plans that do not read data."""
+    """An empty data source, for processes that load a job's configuration but read no data."""
 
     def partitions(self) -> Sequence[str]:
         return ()
@@ -73,9 +73,9 @@ def open_source(
     follow: bool = False,
     events_at: str | None = None,
 ) -> Source:
-    """Open a job's source. Raises JobFileError, or SourceError if there is nothing to read.
+    """Open a job's data source. Raises JobFileError, or SourceError if there is nothing to read.
 
-    columns, also: The required columns, and optional columns to read if present.
+    columns: The required columns. also: Optional columns, which are read if present.
     follow: Wait for new records, unless the job file says otherwise.
     events_at: Read the job's streams through the events service at this host:port, not from disk.
     """
@@ -179,7 +179,6 @@ def _open_table(
 
 
 def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
-    """Return the columns among `names` that exist in the first or the last file."""
     known: set[str] = set()
     for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
         with suppress(SourceError):

@@ -199,7 +199,6 @@ def written(value: Any) -> str:
 
 
 def _either(words: Iterable[str]) -> str:
-    """Join distinct words as "a", "a or b" or "a, b or c"."""
     *others, last = dict.fromkeys(words)
     return f"{', '.join(others)} or {last}" if others else last
 

@@ -125,7 +125,9 @@ def feature_spec(
 def _recommended(
     job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
 ) -> str | None:
-    """Return the item feature for top-k retrieval, or None if it is off. Raises JobFileError."""
+    """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises
+    JobFileError.
+    """
     settings, path = job.settings, ("serve", "recommend")
     if settings.serve.recommend is None:
         return None
@@ -251,7 +253,7 @@ def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
 def explode_of(
     job: LoadedJob, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
 ) -> ExplodeSpec | None:
-    """Return how records expand into several examples, or None if they do not. Raises JobFileError.
+    """Return the rule for expanding a record into several examples, or None. Raises JobFileError.
 
     wanted: The columns that the job reads.
     """

@@ -1,4 +1,4 @@
-"""Resolve a job's statistics section: which IDs are counted, and which inputs the model gets."""
+"""Resolve a job's `statistics` section: which IDs get real-time counts, and which become model inputs."""
 
 from __future__ import annotations
 
@@ -61,10 +61,7 @@ def with_statistics(
     learned: TrainedModel | None,
     first_records: FirstRecords,
 ) -> FeatureSpec:
-    """Add the statistics inputs to the features, if the job enables them. Raises JobFileError.
-
-    slate: The column that identifies a slate.
-    """
+    """Add the job's real-time count features, if any. `slate` is the slate ID column. Raises JobFileError."""
     given = job.settings.statistics
     if given is None:
         return features
@@ -112,7 +109,7 @@ def with_statistics(
 def _means(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
-    """Yield the running-mean features of the given columns, for each ID feature that is counted on its own."""
+    """Yield the running-mean features of `columns` for each single ID feature that has real-time counts."""
     contexts: dict[CounterKey, dict[Context, None]] = {}
     for one in inputs:
         if len(one.of.of) == 1:
@@ -124,7 +121,7 @@ def _means(
 def _measured(
     names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
 ) -> Collection[str]:
-    """Return the event types to count (views and labels), as selected by statistics.count."""
+    """Return the event types (views and labels) that the job file key statistics.count selects."""
     outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
     for at, name in enumerate(names or ()):
         if name not in outcomes:
@@ -137,7 +134,7 @@ def _measured(
 
 
 def _check(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Raise JobFileError if statistics are used without event time, or with repeated or generated examples."""
+    """Raise JobFileError if count features are used without event time, or with repeated or drawn examples."""
     settings = job.settings
     if not has_clock(job):
         errors.reject(

@@ -134,15 +134,15 @@ class Padded(NamedTuple):
 
     @property
     def share(self) -> Value:
-        """The weight of each row in the mean, with shape [n, 1]."""
+        """Each embedding's weight in mean pooling, 1 / max(list length, 1), with shape [n, 1]."""
         return self.lengths.floats().then("Max", 1.0).then("Reciprocal").expanded(1)
 
 
 class GraphInputs(NamedTuple):
     """The input tensors of a model's ONNX graph.
 
-    rows, lists: The embeddings of each field after pooling ([n, width]) and before pooling.
-    numbers, dense: The numeric inputs [n, dense_width], and the dense variables (graph constants).
+    rows: Each feature's pooled embeddings, [n, width]. lists: The embeddings before pooling.
+    numbers: The numeric inputs, [n, dense_width]. dense: The dense variables, as graph constants.
     """
 
     rows: Mapping[str, Value]

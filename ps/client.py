@@ -65,8 +65,6 @@ class _PullOfAll:
 
 @dataclass(frozen=True, slots=True)
 class _PushToAll:
-    """An in-flight push to all shards."""
-
     parts: Sequence[PendingCall[PushReceipt]]
 
     def result(self) -> PushReceipt:
@@ -100,11 +98,11 @@ class RoutingClient:
         return dict(self.begin_pull({}, dense=True).result().dense)
 
     def push(self, push: Push) -> PushReceipt:
-        """Send a batch's gradients to the shards that own them, and its positions to every shard.
+        """Send a batch's gradients to the shards that own them, and its stream offsets to every shard.
 
         Gradients are validated before any are sent, so an invalid batch is dropped entirely. A failed call is
-        safe to retry, because shards ignore a push that they have applied. `applied` is True if any shard
-        applied the push. Raises ShapeError, NonFiniteGradientError, or a shard's error.
+        safe to retry, because shards ignore a push that they have applied. The result's `applied` is True if
+        any shard applied the push. Raises ShapeError, NonFiniteGradientError, or a shard's error.
         """
         return self.begin_push(push).result()
 
@@ -147,7 +145,7 @@ class RoutingClient:
         )
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Tell every shard which worker generation owns each partition, so that it rejects older workers."""
+        """Send every shard each stream partition's fencing token, so that it rejects replaced workers."""
         for shard in self.shards:
             shard.fence(owners)
 
@@ -169,7 +167,6 @@ class RoutingClient:
         return tuple({name: each.get(name, 0) for name in partitions} for each in reached)
 
     def _joined(self, held: dict[str, F32]) -> dict[str, F32]:
-        """Reassemble the pulled dense variables that are split across shards."""
         if self._sliced is None and held:
             self._sliced = frozenset(one.name for one in map(slice_of, held) if one is not None)
         return join_weights(held) if self._sliced else held
@@ -231,12 +228,12 @@ class RoutingClient:
 
 
 def _origin_at(origin: Origin | None, shard: int) -> Origin | None:
-    """Return a copy of `origin` that keeps only the weight version of the given shard."""
+    """Narrow `origin`, the weight versions that gradients were computed from, to a single shard."""
     return origin and Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
 def _collected(parts: Sequence[PendingCall[T]]) -> list[T]:
-    """Wait for all requests, then return their results in order or raise the first error."""
+    """Wait for all shard requests, then return their results in order or raise the first error."""
     results = []
     first: PsError | None = None
     for part in parts:

@@ -30,9 +30,9 @@ def projections(grads: F32, rows: F32) -> F32:
 
 
 def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
-    """Correct stale gradients for the change in their rows since the pull.
+    """Correct stale gradients for the change in their embeddings since the worker read them.
 
-    fields: The number of rows per example. Each is assumed to have moved the logit as much as this row.
+    fields: The number of embeddings per example. All are assumed to have shifted the logit equally.
     """
     if gradients.projections is None:
         return gradients

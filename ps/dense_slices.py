@@ -1,7 +1,7 @@
-"""Slices of large dense variables: each shard holds an equal part of the elements (ADR 0076).
+"""Split large dense variables into slices, so that each shard holds an equal part (ADR 0076).
 
-In blocks and messages a slice is a flat dense variable of its own. Its key contains the variable's name and shape, as in
-`mlp.0.weight[2/4 of 4096x1024]`, so a reader can join slices without knowing the model.
+In model updates and messages, a slice is a flat dense variable of its own. Its key, such as `mlp.0.weight[2/4
+of 4096x1024]`, lets a reader join slices without knowing the model.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ class Slice(NamedTuple):
 
 
 def is_large(size: int) -> bool:
-    """Return whether a variable of this many elements is large enough to be sliced."""
+    """Return whether a dense variable with `size` elements is large enough to be split across shards."""
     return size >= MIN_SLICED_SIZE
 
 
 def is_sliced(size: int, optimizer: str) -> bool:
-    """Return whether a job with several shards slices a variable of this size and optimizer."""
+    """Return whether a dense variable of this size and optimizer is split across a job's shards."""
     return is_large(size) and optimizer in _ELEMENTWISE_OPTIMIZERS
 
 
@@ -76,7 +76,7 @@ def slice_of(key: str) -> Slice | None:
 
 
 def name_of(key: str) -> str:
-    """Return the name of the variable that a key belongs to."""
+    """Return a dense variable's name, given the key of the variable or of one of its slices."""
     found = slice_of(key)
     return key if found is None else found.name
 
@@ -177,7 +177,7 @@ class _JoinedOnRead(Mapping[str, F32]):
 def _grouped(
     held: Mapping[str, T],
 ) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
-    """Return the whole variables, and the shape and ordered slices of each variable that has all its slices."""
+    """Split `held` into unsliced variables and complete sliced ones, each as (shape, slices in order)."""
     whole: dict[str, T] = {}
     found: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
     for key, value in held.items():

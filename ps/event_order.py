@@ -1,13 +1,12 @@
 """Sort keys that order the events within one two-second time bucket (ADR 0078). Loads no kernels.
 
-A key, called an order, is an integer of 60 bits. From the highest bits down it holds:
-
+A sort key (`order` in the code) is an integer of 60 bits. From the highest bits down it holds:
 - the microseconds since the start of the time bucket;
-- the rank of the event's partition, starting at 1, if several workers read the stream. A single worker uses
-  0, which places the event after all known events of the same microsecond;
-- a sequence number, which counts an ID's events with the same time and rank.
+- the number of the event's stream partition, starting at 1, if several workers read the stream. A single
+  worker uses 0, which places the event after all known events of the same microsecond;
+- a sequence number, which counts an ID's events with the same time and partition number.
 
-Rows store orders in their last words. Rows of releases up to 499ec90 had none, and are read with orders of 0.
+Table rows end with their sort keys. Rows from releases up to 499ec90 have none, and are read with keys of 0.
 """
 
 from __future__ import annotations

@@ -103,10 +103,7 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
 def feature_differences(
     stored: Features, job: Features, reset: Collection[str] = ()
 ) -> dict[str, str]:
-    """Return, by feature name, why a feature of the job is incompatible with its stored weights.
-
-    reset: Names to reset (see FeatureDescription.is_reset). These features may differ in any way.
-    """
+    """Map each feature that cannot use its stored weights to the reason, skipping features named in `reset`."""
     renamed = renamed_features(stored, job)
     before = {one.name: one for one in stored}
     names = {one.name for one in job if one.in_use}
@@ -175,7 +172,7 @@ def describe_changes(
 
 
 def reserved_features(stored: Features, job: Features, reset: Collection[str] = ()) -> Features:
-    """Return the features that the job has dropped but whose rows remain, marked as not in use."""
+    """Return the features that were removed from the job but still have stored embeddings, marked unused."""
     names = {one.name for one in job} | set(renamed_features(stored, job).values())
     return tuple(
         replace(one, in_use=False)
@@ -193,7 +190,7 @@ def _listed(features: Sequence[FeatureDescription]) -> str:
 def _changes(
     stored: FeatureDescription, job: FeatureDescription, renamed: Mapping[str, str]
 ) -> str:
-    """Describe how a feature has changed, or return "". Only settings that both have are compared."""
+    """Describe how a feature differs between the checkpoint store and the job, or return "" if it does not."""
     if stored.kind != job.kind:
         return f"kind is {job.kind} in the job, {stored.kind} in the store"
     before = dict(stored.settings)

@@ -1,4 +1,4 @@
-"""The interface through which a worker calls a local or remote shard."""
+"""The interface through which a worker reads and updates a local or remote parameter shard."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ class ShardHandle(Protocol):
         ...
 
     def fence(self, owners: Mapping[str, int]) -> None:
-        """Reject future pushes from replaced workers. `owners` maps each partition to its owner's generation."""
+        """Reject pushes from replaced workers. `owners` has each stream partition's current fencing token."""
         ...
 
     def positions(self) -> Positions:
-        """Return the first unapplied offset of each partition. In-flight pushes may advance it."""
+        """Return each stream partition's first offset not yet trained on. In-flight pushes may advance it."""
         ...
 
     def close(self) -> None:
@@ -92,7 +92,7 @@ class ExampleShard(ShardHandle, Protocol):
 
 @runtime_checkable
 class AligningShard(Protocol):
-    """A shard server, which aligns workers in event time."""
+    """A shard server that keeps the workers in step with each other in event time."""
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         """Report a worker's progress, and return its next event-time window, or None on timeout."""

@@ -1,4 +1,4 @@
-"""Deltas between nested values. The receiver rebuilds the new value from the old value and the delta."""
+"""Compute and apply deltas, from which a receiver rebuilds a nested value given its old version."""
 
 from __future__ import annotations
 

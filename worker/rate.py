@@ -23,10 +23,7 @@ class RecentRate:
 
     @property
     def per_s(self) -> float | None:
-        """The rate, or None until two different times are known.
-
-        The first count is excluded, because it accumulated before the first time.
-        """
+        """The count per second, or None until add() has been called with two different times."""
         if len(self._added) < 2 or self._added[-1][0] == self._added[0][0]:
             return None
         elapsed_s = self._added[-1][0] - self._added[0][0]

@@ -81,7 +81,7 @@ class KernelFolder:
 
 
 class WritableKernelFolder(KernelFolder):
-    """A kernel folder that collects the missing kernels as this process compiles them."""
+    """A cache folder of compiled numba kernels, to which this process adds the kernels that it compiles."""
 
     def __init__(self, path: Path, target: Target) -> None:
         """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError."""
@@ -222,7 +222,6 @@ def _checksum(file: Path, code: bytes) -> bytes:
 
 
 def _write(file: Path, data: bytes) -> None:
-    """Write a world-readable file atomically."""
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=".writing-")
     try:
         with os.fdopen(descriptor, "wb") as opened:

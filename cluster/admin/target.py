@@ -47,7 +47,7 @@ class AdminTarget(Protocol):
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
-        """Look up a feature ID in one table or in all tables. `feature` names the ID's feature."""
+        """Return a feature ID's rows in `table`, or in all tables. `feature` is the name of its feature."""
         ...
 
     def inspect_slot(

@@ -79,7 +79,7 @@ class ModelChoice:
             threading.Thread(target=self._retry, name="models", daemon=True).start()
 
     def reported(self, report: ModelsReport) -> ServedModels | None:
-        """Return the models that a replica should serve, or None if its report is up to date."""
+        """Return the models that a replica should serve, or None if it reports that it has that list."""
         wanted = self._wanted
         return None if wanted is None or wanted.version == report.version else wanted
 

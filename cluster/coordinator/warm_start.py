@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class WarmStart:
-    """A planned warm start.
+    """A description of how a new model is initialized from another model's checkpoint, `manifest`.
 
-    plan: Uses the source model's feature slots. manifest: The source checkpoint.
-    reset: The names that are not copied. reported: Log lines that describe what is copied.
+    plan: The job's configuration, with its features assigned to the other model's ID namespaces (slots).
+    reset: The names of the parts that are not copied. reported: Log lines that describe what is copied.
     """
 
     plan: Plan
@@ -71,10 +71,10 @@ def plan_warm_start(plan: Plan, wanted: InitFromSection, reset: Collection[str])
 def write_start(
     start: WarmStart, location: Location, at: Cursor, notify: Callable[[str], None]
 ) -> Manifest:
-    """Write the copied weights as base snapshots in the job's store, and return their uncommitted manifest.
+    """Write a warm start's weights to the job's store as full snapshots. Return their uncommitted manifest.
 
-    `at` is an unused epoch with the caller's generation. See ps.store.reshard for memory use. Raises
-    SpecError, StoreError.
+    `at` is an unused model version with the caller's fencing token. See ps.store.reshard for memory use.
+    Raises SpecError or StoreError.
     """
     plan, other = start.plan, start.manifest
     assert plan.init_from is not None and plan.store is not None  # noqa: S101, PT018  # else there is no start

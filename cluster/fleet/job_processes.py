@@ -1,4 +1,4 @@
-"""Create a job's workers and serving replicas from its plan, locally or on Ray."""
+"""Create a job's workers and serving replicas from its configuration, locally or on Ray."""
 
 from __future__ import annotations
 
@@ -111,12 +111,12 @@ def make_replica(
     events_at: str | None = None,
     config: ServingConfig | None = None,
 ) -> ReplicaProcess:
-    """Create replica `number` without starting it. See ReplicaProcess for `any_port`.
+    """Create serving replica `number` without starting it. See ReplicaProcess for `any_port`.
 
-    store: The preferred source of base snapshots. If None, they come from the leaders.
-    checkpoints: The source of base snapshots while publishing is held.
+    store: The checkpoint store to load full snapshots from. If None, they come from the shard leaders.
+    checkpoints: The store to load full snapshots from while the publishing of model updates is paused.
     access: The job's internal credentials, which are needed for sharded serving.
-    impressions: Appends to the impressions stream. config: Overrides the plan's server settings.
+    impressions: Appends to the impressions stream. config: Overrides the job's server settings.
     """
     settings, parts = plan.serve.impressions, plan.serve.parts
     return ReplicaProcess(

@@ -1,4 +1,4 @@
-"""The JSON document behind the status page."""
+"""The JSON document that a job's status page displays."""
 
 from __future__ import annotations
 

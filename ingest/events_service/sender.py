@@ -102,7 +102,12 @@ class Sender:
             )
             self._raise_lost()
             if not has_room:
-                raise AppendError(self._stream, count, "the send queue stayed full")
+                raise AppendError(
+                    self._stream,
+                    count,
+                    "the send queue stayed full until the timeout; check that the events service is "
+                    "keeping up",
+                )
             self._waiting.extend(items)
             self._put += count
             self._changed.notify_all()
@@ -117,7 +122,10 @@ class Sender:
             self._raise_lost()
             if not is_done:
                 raise AppendError(
-                    self._stream, target - self._done, "they are still being sent; flush again"
+                    self._stream,
+                    target - self._done,
+                    "flush timed out while the records are still being sent; flush again to keep "
+                    "waiting",
                 )
 
     def end(self) -> None:
@@ -149,10 +157,7 @@ class Sender:
                 self._changed.notify_all()
 
     def _next_items(self) -> list[Item]:
-        """Dequeue as many compatible items as fit in one request.
-
-        Merging small batches matters for throughput, because every request takes milliseconds.
-        """
+        """Dequeue as many compatible items as fit in one request, since each request takes milliseconds."""
         items = [self._waiting.popleft()] if self._waiting else []
         count, size_bytes = sum(map(_count, items)), sum(map(_bytes, items))
         while self._waiting and _are_alike(items[0], following := self._waiting[0]):

@@ -43,8 +43,8 @@ _SIGN_EVERY_S = 0.25
 class EventsLimits:
     """Concurrency and size limits of the events service. Excess requests are rejected for a retry.
 
-    threads, readers: Concurrent appends and concurrent reads, each of which takes a thread.
-    max_calls, max_pending_bytes: The number and total size of running and queued requests.
+    threads: The limit on concurrent appends. readers: The limit on concurrent reads. Each takes a thread.
+    max_calls: The limit on running plus queued requests. max_pending_bytes: The limit on their total size.
     """
 
     threads: int = 64

@@ -47,9 +47,9 @@ class JoinRules:
 
 @dataclass(frozen=True, slots=True)
 class Unjoined:
-    """A feedback stream for which this job has no joiner.
+    """A stream of user feedback that this job does not join with impressions.
 
-    Appends to it are rejected, unless another job's joiner keeps its state in the subfolder `joiner_state`.
+    Appends to the stream are rejected, unless another job joins it and keeps state in `joiner_state`.
     """
 
     stream: str

@@ -67,13 +67,13 @@ class Segments:
         return self.newest, begin
 
     def restore(self, number: int, waiting: int) -> None:
-        """Register a saved segment of which `waiting` rows are still needed."""
+        """Register a segment of impressions saved on disk, of which `waiting` rows are still needed."""
         self._segments[number] = _Segment(rows=SEGMENT_ROWS, waiting=waiting)
         self.newest = max(self.newest, number + 1)
         self._drop_if_done(number)
 
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
-        """Return one or more rows in the requested order. Columns that a segment lacks are null."""
+        """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
         if segments[0] == segments[-1] and (segments == segments[0]).all():
             return _taken(self.whole(int(segments[0])), places)
         order = np.argsort(segments, kind="stable")
@@ -104,7 +104,7 @@ class Segments:
         return gone
 
     def full(self, since: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the full segments from number `since` on."""
+        """Yield the full segments of stored impressions whose number is `since` or higher."""
         for number in range(since, self.newest):
             if number in self._segments:
                 yield number, self.whole(number)

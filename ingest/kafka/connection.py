@@ -39,7 +39,7 @@ class KafkaTopic:
     def client_settings(self, errors: ClientErrors | None = None, **own: Any) -> dict[str, Any]:
         """Return the settings for a confluent_kafka client. `errors` receives its background errors.
 
-        own: Defaults, spelled with underscores for dots. The user's settings override them.
+        own: Default settings, with underscores in place of dots. The user's settings override them.
         """
         return {
             "bootstrap.servers": self.servers,

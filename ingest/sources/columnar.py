@@ -56,9 +56,8 @@ class StoredTable(Protocol):
 class ColumnarReader:
     """The base reader for columnar formats, which selects columns and splits batches into chunks.
 
-    select: The columns to read, in order, or None for all. "user.id" is member id of the struct, or list of
-        structs, in user. A column that a file lacks is null, but a file must have at least one.
-
+    select: The columns to read, in order, or None for all. "user.id" selects the field `id` of the struct
+        column `user`. A column missing from a file reads as null, but the file must have one of the columns.
     A record with a string that is not UTF-8 is rejected.
     """
 

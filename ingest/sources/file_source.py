@@ -92,9 +92,8 @@ class FileSource:
             self._learned, self._until_us, self._files = dict(learned), event_ts_us, None
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Match files to known partition names by content, and return notes for the user.
-
-        known: The names of the partitions that were trained on or assigned.
+        """Match files by content to the `known` partition names from earlier reads. Return notices for the
+        user.
         """
         with self._naming:
             if self._files is None or not {*self._known, *self._parts}.issuperset(known):
@@ -200,9 +199,7 @@ class FileSource:
         return self._counts[seen]
 
     def _rescan(self) -> None:
-        """List the files again to locate any that were renamed. Newly added files are ignored until the next
-        run.
-        """
+        """List the files again to locate renamed ones. New files are ignored until the next run."""
         with self._naming:
             before, self._all = self._files or {}, self._listed()
             named, _ = self._recognised([*before])

@@ -48,7 +48,7 @@ class Fingerprint:
     length: int
 
     def name(self, file: str) -> str:
-        """Return a file's partition name, such as "days/monday.csv@0123456789ab"."""
+        """Return the stream partition name for a file, such as "days/monday.csv@0123456789ab"."""
         return f"{file}@{self.digest}" + ("" if self.length == HEAD_BYTES else f"+{self.length}")
 
     def fits(self, head: bytes) -> bool:
@@ -58,9 +58,7 @@ class Fingerprint:
         return len(head) >= self.length and Fingerprint.of(head[: self.length]) == self
 
     def was_cut_to(self, head: bytes) -> bool:
-        """Return whether a file whose entire content is `head` may be the fingerprinted file after
-        truncation.
-        """
+        """Return whether a file that contains only `head` may be this file after truncation."""
         return 0 < len(head) < self.length and self.digest.startswith(_digest_of_lines(head))
 
     @classmethod
@@ -70,9 +68,7 @@ class Fingerprint:
 
     @classmethod
     def of_beginnings(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
-        """Yield the fingerprint of head[:n] for each n in `lengths` (ascending) that does not exceed
-        len(head).
-        """
+        """Yield the fingerprint of head[:n] for each n <= len(head) in the ascending `lengths`."""
         hashed, at, lines_end, of_lines = (
             xxhash.xxh3_64(),
             0,
@@ -136,10 +132,7 @@ def head_of(file: DataFile) -> bytes:
 
 
 def blocks_of(file: DataFile) -> Iterator[bytes]:
-    """Yield a file's decompressed content in fixed-size blocks, as far as it is readable.
-
-    Raises MovedError if the file is gone.
-    """
+    """Yield the readable part of a file, decompressed, in fixed-size pieces. Raises MovedError if gone."""
     try:
         with file.open() as raw:
             yield from _blocks(raw, file.codec)

@@ -72,9 +72,7 @@ class FollowedFiles(FileSource):
             return super().partitions()
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Match files to known partition names, and return the notices for the user that were not returned
-        before.
-        """
+        """Match files to known partition names, and return any new notices for the user."""
         with self._naming:
             self._refresh()
             notes = [note for note in super().recognise(known) if note not in self._reported]

@@ -70,7 +70,7 @@ class ObjectParser:
         objects: Sequence[bytes],
         rejected: Sequence[RejectedRecord] = (),
     ) -> EventChunk:
-        """Parse the objects at `offsets` into a chunk. `rejected` holds the span's other records."""
+        """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
         count = len(offsets) + len(rejected)
         if self._passes_deletes and are_changes(objects):
             kept = [i for i, one in enumerate(objects) if not is_delete(one)]
@@ -117,7 +117,7 @@ class ObjectParser:
         objects: Sequence[dict[str, Any]],
         rejected: Sequence[RejectedRecord],
     ) -> EventChunk:
-        """Build a chunk from decoded objects. The span's remaining positions count as skipped."""
+        """Build a chunk from decoded objects. Offsets in `span` that are not listed count as skipped."""
         if self._passes_deletes:
             kept = [i for i, one in enumerate(objects) if not _is_deleted(one)]
             if len(kept) < len(objects):

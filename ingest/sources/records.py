@@ -33,9 +33,9 @@ REJECTED_TEXT_BYTES = 1_000
 
 @dataclass(frozen=True, slots=True)
 class RecordText:
-    """The records [begin, end) of a partition, as text.
+    """The records [begin, end) of a stream partition, as text.
 
-    data, offsets: The n non-blank, newline-terminated records, and their offsets, int64[n].
+    data: The n non-blank, newline-terminated records. offsets: Their stream offsets, int64[n].
     rejected: The records of the range that are not in `data`.
     ended: False for a file's unterminated last record, which comes alone and may be incomplete.
     """
@@ -223,7 +223,7 @@ class Records:
         return self._content.place() if has_places else None
 
     def _cut(self, framing: Framing) -> Generator[_Cut, None, None]:
-        """Yield complete records in file order. The data always ends with a newline."""
+        """Yield the file's complete records in order, in pieces that always end with a newline."""
         rest = b""
         head: bytes | None = None  # the start of an overlong line, kept until its end is found
         blocks = self._content.blocks()
@@ -314,7 +314,7 @@ def _cut_block(data: bytes, framing: Framing, limit: int) -> Generator[_Cut, Non
 
 
 def _boundaries(data: bytes, framing: Framing, *, is_whole: bool = False) -> tuple[I64, I64, int]:
-    """Return the starts and ends of the complete non-blank records, and the start of the rest."""
+    """Return the start and end offsets of the complete non-blank records, and where leftover bytes begin."""
     raw = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(raw == _NEWLINE)
     if framing.quote is not None and framing.quote.encode() in data:

@@ -42,9 +42,9 @@ NO_TIME = int(np.iinfo(np.int64).min)
 
 
 def replaced(event_ts_us: I64) -> I64:
-    """Return event times with each untrusted time replaced, or NO_TIME if it has no replacement.
+    """Replace each event time that is flagged as untrusted with its substitute, leaving NO_TIME as is.
 
-    A negative time other than NO_TIME is the bitwise complement of its replacement.
+    A flagged time is negative: it is stored as the bitwise complement of its substitute.
     """
     return np.where((event_ts_us < 0) & (event_ts_us != NO_TIME), ~event_ts_us, event_ts_us)
 
@@ -65,11 +65,11 @@ class RejectedRecord:
 
 @dataclass(frozen=True, slots=True)
 class EventChunk:
-    """Consecutive records of one partition, parsed into columns. The caller owns the chunk.
+    """Consecutive records of one stream partition, parsed into columns. The caller owns the chunk.
 
-    Every record in `span` is either a row, rejected or skipped.
+    Every record in the offset range `span` became a row, was rejected or was skipped.
 
-    offsets, rejected: Each row's offset, int64[n], and the unusable records, both in ascending order.
+    offsets: Each row's offset, int64[n], ascending. rejected: The unusable records, in offset order.
     skipped: The number of records that were dropped on purpose (worker.stream.skip_ranges).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
@@ -186,7 +186,7 @@ class ReadFailures:
         self._broken: dict[str, str] = {}
 
     def begin(self) -> None:
-        """Clear the recorded failures, because all partitions are about to be retried."""
+        """Clear the recorded read failures before all partitions are retried."""
         self._broken = {}
 
     def record(self, error: SourceError) -> None:
@@ -203,10 +203,7 @@ class PreviewableSource(Protocol):
     """A source that can return the first records of a partition cheaply."""
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
-        """Yield at least the first PREVIEWED_RECORDS records of a partition, as cheaply as possible.
-
-        Raises ingest.errors.SourceError if the partition cannot be read.
-        """
+        """Cheaply yield at least a partition's first PREVIEWED_RECORDS records. Raises SourceError."""
         ...
 
 
@@ -222,10 +219,7 @@ class ContentAddressedSource(Protocol):
     """A source that identifies its partitions by their content instead of their names."""
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Match partitions to known names by content, and return notes for the user.
-
-        known: The names of the partitions that were trained on or assigned.
-        """
+        """Match partitions by content to the `known` names from earlier reads. Return notices for the user."""
         ...
 
     def records(self, partition: str) -> int:
@@ -238,7 +232,7 @@ class RetainingSource(Protocol):
     """A source that deletes old records, except those that a consumer still needs."""
 
     def keep(self, consumer: str, positions: Mapping[str, int]) -> None:
-        """Retain each partition's records from these positions on, until this consumer updates them.
+        """Keep each partition's records from the offsets `positions` on, until `consumer` calls again.
 
         Raises ingest.errors.SinkError or OSError.
         """
@@ -303,7 +297,7 @@ def only_counted(columns: pa.RecordBatch) -> Bool | None:
 
 
 def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
-    """Return a mask of the rows whose "tally" column equals `how` (NOT, SHOWN or ACTED)."""
+    """Return a mask of the rows marked `how` for count features: NOT (uncounted), SHOWN or ACTED."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

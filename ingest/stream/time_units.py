@@ -23,10 +23,10 @@ _FIRST_LIKELY_US, _LAST_LIKELY_US = 32 * _YEAR_US, 70 * _YEAR_US
 
 
 def wrong_units(times: I64, spec: EventTimeSpec, first_times: Callable[[], I64]) -> dict[int, str]:
-    """Return the rejection reason of each row whose time is plausible only in another unit.
+    """Return a rejection reason for each row whose event time is plausible only in another unit.
 
-    `times` is in microseconds, as `spec` reads them. `first_times` returns the source's first times. A source
-    that counts from its own origin legitimately passes through 1970, and none of its rows is rejected.
+    `times` is in microseconds, parsed by `spec`. `first_times` returns the source's earliest records' times.
+    If these show that the source counts time from zero, dates in 1970 are valid and no row is rejected.
     """
     if spec.format not in _UNITS or times.min(initial=_YEAR_US) >= _YEAR_US:
         return {}

@@ -187,7 +187,6 @@ class Numeric(DenseFeature):
         return found
 
     def _untransformed(self, values: F64) -> F64:
-        """Invert the feature's transform, such as log1p."""
         if self.transform == "none":
             return values
         if self.transform == "log1p":

@@ -1,4 +1,4 @@
-"""Blocks: immutable, ordered records of the changes to one shard during one sync epoch."""
+"""Blocks, the immutable records of what changed in one shard from one model version to the next."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ if TYPE_CHECKING:
 
 
 class Cursor(NamedTuple):
-    """A position in one shard's sequence of updates, given by a sync epoch and a leader generation.
+    """The identifier of one update of a shard: its model version and the fencing token of its writer.
 
-    A shard's epochs only increase. The generation distinguishes two attempts at the same epoch.
+    `epoch`, the model version, only increases. `generation`, the token, tells apart two attempts at a
+    version.
     """
 
     epoch: int
@@ -24,11 +25,11 @@ class Cursor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableDelta:
-    """The rows of one table that changed in a sync epoch, and the feature IDs that were removed.
+    """The rows of one table that changed since the previous model version, and the feature IDs removed.
 
     fids: uint64[n]. last_seen_s: uint32[n] event times. weights: float32[n, width].
     state: float32[n, state_width]. removed: uint64[m].
-    Apply `removed` first, because an ID that was removed and readmitted within the epoch is in both.
+    Apply `removed` first, because an ID that was removed and then added again is also in `fids`.
     """
 
     fids: U64
@@ -48,10 +49,11 @@ class DenseDelta:
 
 @dataclass(frozen=True, slots=True)
 class FilterDelta:
-    """The changes to a table's admission filter in one sync epoch, as cache lines of its count sketch.
+    """The changes since the last model version to the count sketch that decides when IDs get embeddings.
 
-    wide, total_lines: The filter's configuration. period, keys, period_start_s, now_s: The filter's clock.
-    lines: uint32[n], ascending. cells: uint8[n, 64]. A full snapshot holds every line that has not expired.
+    wide, total_lines: The sketch's configuration. period, keys, period_start_s, now_s: The sketch's clock.
+    lines: The indices of the changed cache lines, uint32[n], ascending. cells: Their contents, uint8[n, 64].
+    A full snapshot holds every line that has not expired.
     """
 
     wide: bool
@@ -76,14 +78,15 @@ class TableCounter:
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """The changes to one shard in one sync epoch or, if `base` is set, a full snapshot of the shard.
+    """The changes to one shard in one model version (epoch) or, if `base` is set, a full snapshot of the
+    shard.
 
-    after: The cursor that the block applies to. None means the previous epoch of the same generation. It is
-        set after a promotion, restore or rollback, and when several epochs are merged into one block.
-    event_ts_us: The shard's event clock. sealed_us: The wall time at which the epoch ended.
+    after: The version that these changes apply to. None means the previous version from the same writer. It
+        is set after a failover, restore or rollback, and when several versions are merged into one block.
+    event_ts_us: The shard's latest event time. sealed_us: The wall time at which the version was completed.
     ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
-    positions, owners: Each partition's first unapplied offset, and the generation of its last worker.
-    filters: The admission filter changes of the tables that count occurrences.
+    positions: Each stream partition's first unapplied offset. owners: The fencing token of its last worker.
+    filters: The changes to the ID occurrence counts that decide when a new ID gets an embedding.
     """
 
     model: str
@@ -106,10 +109,10 @@ class Block:
 
     @property
     def cursor(self) -> Cursor:
-        """The sync epoch and generation that a reader reaches by applying this block."""
+        """The model version and fencing token that a reader has after applying this update."""
         return Cursor(self.epoch, self.generation)
 
     @property
     def follows(self) -> Cursor:
-        """The sync epoch and generation that a reader must be at to apply this incremental block."""
+        """The model version and fencing token that a reader must have to apply this incremental update."""
         return self.after or Cursor(self.epoch - 1, self.generation)

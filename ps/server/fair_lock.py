@@ -7,10 +7,10 @@ from collections import deque
 
 
 class FairLock:
-    """A non-reentrant lock that is granted in the order of the requests.
+    """A non-reentrant lock that threads acquire in the order in which they requested it.
 
-    A standard lock usually goes back to the thread that has just released it. A thread that seals millions of
-    rows in small pieces would then starve all others.
+    A standard lock usually goes back to the thread that has just released it. A thread that copies millions
+    of rows in small pieces, relocking for each piece, would then starve all others.
     """
 
     def __init__(self) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 class LocalShard:
     """A thread-safe ShardHandle and BlockSource for a shard server in this process.
 
-    generation: The generation that the leader must have for leader-only calls, or None for any.
+    generation: The leadership number (fencing token) that leader-only calls require, or None for any.
     Calls raise the errors that ps.net.data.ShardData documents.
     """
 
@@ -77,7 +77,7 @@ class LocalShard:
         return selected(self._server.base(), selection)
 
     def close(self) -> None:
-        """Wake the readers that are waiting for a block through this handle."""
+        """Wake the readers that are waiting for a model update through this handle."""
         self._is_closed = True
         self._server.wake_readers()
 

@@ -34,7 +34,7 @@ _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 
 @dataclass(frozen=True)
 class WindowedCounters(MergeRule):
-    """A merge rule that accumulates counts and sums in sliding windows of event time.
+    """The update rule of a state table that accumulates counts and sums in sliding windows of event time.
 
     outcomes: The number of counters in each window: one for views, and one for each label.
     numbers: The names of the columns whose values are summed.
@@ -61,9 +61,7 @@ class WindowedCounters(MergeRule):
 
     @classmethod
     def from_stored(cls, stored: str) -> WindowedCounters | None:
-        """Parse a counter rule from its description in a checkpoint. Return None if it describes another
-        rule.
-        """
+        """Parse counter settings saved in a checkpoint. Return None if they are for another update rule."""
         is_current = stored.startswith(cls.name)
         found = json.loads(stored[len(cls.name) :]) if is_current else counter_settings(stored)
         if found is None:
@@ -78,14 +76,14 @@ class WindowedCounters(MergeRule):
 
     @cached_property
     def layout(self) -> CounterLayout:
-        """The word offsets within a row."""
+        """The offset of each field within a row of counters, in 32-bit words."""
         from trilith.ps.kernels.counters import counter_layout
 
         return counter_layout(self.outcomes, len(self.windows_s), len(self.numbers), has_marks=True)
 
     @cached_property
     def panes(self) -> I64:
-        """The length of each window, in ticks of two seconds."""
+        """The length of each sliding window, as a number of two-second time buckets."""
         return np.array(self.windows_s, np.int64) // TICK_S
 
     def merge(self, rows: F32, updates: F32) -> F32:
@@ -104,11 +102,11 @@ class WindowedCounters(MergeRule):
 
 @dataclass(frozen=True, slots=True)
 class CounterValues:
-    """Decoded counters of n IDs at one event time.
+    """The decoded real-time counters of n IDs at one event time.
 
-    outcomes: "views", then the label names.
-    first_s, last_s: Event times, int64[n] and int64[n, outcomes]; -1 means never.
-    counts, means: float64[n, windows, outcomes] and [n, windows, numbers]. An unknown mean is NaN.
+    outcomes: The counted event types: "views", then the label names.
+    first_s: First event times, int64[n]. last_s: Last event times, int64[n, outcomes]. -1 means never.
+    counts: float64[n, windows, outcomes]. means: float64[n, windows, numbers], NaN if unknown.
     """
 
     windows_s: tuple[int, ...]
@@ -235,7 +233,6 @@ def _outcomes(features: Features, count: int) -> tuple[str, ...]:
 
 
 def _span(seconds: int) -> str:
-    """Format a duration in its largest unit."""
     whole = max(seconds, 0)
     size, unit = next(((size, unit) for size, unit in _UNITS if whole >= size), _UNITS[-1])
     return f"{whole // size} {unit}"

@@ -26,7 +26,7 @@ def counter_settings(stored: str) -> dict[str, Any] | None:
 
 
 def ordered_width(table: str, width: int) -> int:
-    """Return the row width of an older release's state table after event sort keys are appended."""
+    """Return the width that an older release's state table rows have once event sort keys are added."""
     orders = width // ENTRY if table in _ORDER_PER_ENTRY else int(table in _ORDER_PER_ROW)
     return width + ORDER_WORDS * orders
 

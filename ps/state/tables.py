@@ -1,4 +1,4 @@
-"""Create state tables, and apply updates to the state tables of one shard."""
+"""Create and update state tables, which hold per-ID data other than weights, such as counts."""
 
 from __future__ import annotations
 
@@ -64,9 +64,7 @@ class StateTables:
                 table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
 
     def remove_orphans(self) -> None:
-        """Remove the state rows, such as stored names, of the embeddings that were removed in this sync
-        epoch.
-        """
+        """Remove the per-ID state, such as ID names, of embeddings removed since the last model version."""
         for name, slots in self._embeddings.items():
             if slots and (gone := self._tables[name].removed_fids()).size:
                 gone = np.unique(gone[~self._has_embedding(gone)])
@@ -74,9 +72,9 @@ class StateTables:
                     table.remove(gone)
 
     def without_orphans(self, tables: Mapping[str, TableDelta]) -> dict[str, TableDelta]:
-        """Return exported tables without the state rows of expired embeddings, for computing a digest.
+        """Return exported tables without the state of expired embeddings, for computing a model hash.
 
-        Empty name tables after the first are left out, because older checkpoints do not have them.
+        Empty tables of ID names, except the first, are left out because older checkpoints lack them.
         """
         found = dict(tables)
         for at, name in enumerate(self._attached):

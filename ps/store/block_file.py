@@ -1,4 +1,4 @@
-"""Read and write block files, each of which holds one block encoded by ps.block.codec."""
+"""Read and write block files, each of which holds the changes to one shard for one model version."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _VERSION_AT = 4
 
 
 def read_block(location: Location, shard: int, at: Cursor, model: str | None = None) -> Block:
-    """Read the shard's block that ends at a cursor. Its arrays are read-only.
+    """Read a shard's incremental update (block) for the version `at`. Its arrays are read-only.
 
     Raises CorruptFileError if the file is corrupt or does not match its name, ForeignFileError for another
     format version, ForeignBlockError if `model` is given and differs, FileMissingError or
@@ -40,7 +40,7 @@ def read_block(location: Location, shard: int, at: Cursor, model: str | None = N
 def read_block_sized(
     location: Location, shard: int, at: Cursor, model: str | None = None
 ) -> tuple[Block, int]:
-    """Read a block like read_block(), and also return the file size in bytes."""
+    """Read a shard's incremental update like read_block(), and also return the file size in bytes."""
     name = block_name(shard, at)
     data = location.read(name)
     try:
@@ -50,22 +50,27 @@ def read_block_sized(
     except ForeignBlockError as error:
         # The checksum distinguishes another version from a damaged version number.
         if xxhash.xxh3_128_digest(data[:-_CHECKSUM_BYTES]) != data[-_CHECKSUM_BYTES:]:
-            raise CorruptFileError(name, "does not match its checksum") from error
+            raise CorruptFileError(
+                name, "the file is corrupt: it does not match its checksum"
+            ) from error
         version = int.from_bytes(data[_VERSION_AT : _VERSION_AT + 2], "little")
         raise ForeignFileError(name, version, VERSION) from error
     if (block.shard, block.cursor, block.base) != (shard, at, False):
         raise CorruptFileError(
             name,
-            f"unexpectedly holds {'the base' if block.base else 'the block'} of shard {block.shard} at "
-            f"epoch {block.epoch} of generation {block.generation}",
+            "the file does not match its name: it holds "
+            f"{'a full snapshot' if block.base else 'an update'} of shard {block.shard} at model "
+            f"version {block.epoch} (fencing token {block.generation})",
         )
     if model is not None and block.model != model:
-        raise ForeignBlockError(f"{name} belongs to model {block.model}, not {model}")
+        raise ForeignBlockError(
+            f"checkpoint file {name} belongs to model {block.model}, not {model}"
+        )
     return block, len(data)
 
 
 def write_block(location: Location, block: Block) -> int:
-    """Write an incremental block to its file, and return the file size in bytes.
+    """Write a shard's incremental update (block) to its file, and return the file size in bytes.
 
     Raises ShapeError or StoreUnavailableError, in which case no file appears.
     """

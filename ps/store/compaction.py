@@ -1,4 +1,4 @@
-"""Compact a shard's base snapshot and later blocks into a new base snapshot, while training continues."""
+"""Merge a shard's full snapshot and its later incremental files into a new snapshot during training."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def compact(
     if not chain.blocks:
         if chain.base is None:
             raise SpecError(
-                f"shard {chain.shard} has no saved blocks, so there is nothing to compact"
+                f"shard {chain.shard} has no checkpoint files, so there is nothing to compact"
             )
         return 0
     source = ChainReader(location, chain)

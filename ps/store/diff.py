@@ -1,4 +1,4 @@
-"""Compare the rows, dense variables and stream positions of two checkpoints."""
+"""Compare the embedding rows, dense variables and stream offsets of two checkpoints."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _DEFAULT_MEMORY_BYTES = 256 << 20
 
 @dataclass(frozen=True, slots=True)
 class TableDiff:
-    """The differences in one table between two checkpoints.
+    """The differences in one embedding table between two checkpoints.
 
     changed: Shared rows whose weights, state or last_seen_s differ, or all shared rows if the width differs.
-    largest_change, largest_fid: The largest absolute weight change and its fid, or None if the width differs.
+    largest_change: The largest absolute weight change, or None if widths differ. largest_fid: Its feature ID.
     """
 
     table: str

@@ -26,7 +26,7 @@ _CHECKSUM_BYTES = 16
 
 
 class FileKind(IntEnum):
-    """The type of a record file. The numbers are part of the format."""
+    """The type of a metadata file in a checkpoint store. The numbers are part of the file format."""
 
     IDENTITY = 1
     LEASE = 2
@@ -51,30 +51,44 @@ def open_record(kind: FileKind, data: bytes, name: str) -> object:
         raise CorruptFileError(name, f"the file is too short for a record ({len(data)} bytes)")
     magic, version, found_kind, payload_bytes = _PRELUDE.unpack_from(data)
     if magic != MAGIC:
-        raise CorruptFileError(name, f"begins with {magic!r}, expected {MAGIC!r}")
+        raise CorruptFileError(
+            name,
+            f"the file is corrupt or is not a Trilith file: it begins with {magic!r}, expected {MAGIC!r}",
+        )
     whole = _PRELUDE.size + payload_bytes + _CHECKSUM_BYTES
     is_known = _OLDEST_VERSION <= version <= VERSION
     if is_known and len(data) < whole:
-        raise CorruptFileError(name, f"is truncated: it has {len(data):,} of {whole:,} bytes")
+        raise CorruptFileError(
+            name, f"the file is truncated: it has {len(data):,} of {whole:,} bytes"
+        )
     content, said = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     found = xxhash.xxh3_128_digest(content)
     if found != said:
         raise CorruptFileError(
-            name, f"its {len(data)} bytes have checksum {found.hex()}, expected {said.hex()}"
+            name,
+            f"the file is corrupt: its {len(data)} bytes have checksum {found.hex()}, expected "
+            f"{said.hex()}",
         )
     if not is_known:
         raise ForeignFileError(name, version, VERSION)
     if len(content) - _PRELUDE.size != payload_bytes:
         raise CorruptFileError(
             name,
-            f"has a payload of {len(content) - _PRELUDE.size} bytes, but declares {payload_bytes}",
+            f"the file has a payload of {len(content) - _PRELUDE.size} bytes, but declares "
+            f"{payload_bytes}",
         )
     if found_kind != kind:
-        raise CorruptFileError(name, f"is a record of kind {found_kind}, expected {int(kind)}")
+        raise CorruptFileError(
+            name,
+            f"the file is the wrong kind of metadata file: its header has kind {found_kind}, "
+            f"expected {int(kind)}",
+        )
     try:
         payload: object = msgpack.unpackb(
             memoryview(content)[_PRELUDE.size :], use_list=True, strict_map_key=True
         )
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise CorruptFileError(name, f"payload is not msgpack ({error})") from error
+        raise CorruptFileError(
+            name, f"the file is corrupt: its payload is not msgpack ({error})"
+        ) from error
     return payload

@@ -32,19 +32,21 @@ class Fields:
     def text(self) -> str:
         found = self._next()
         if not isinstance(found, str):
-            raise self.malformed(f"has {type(found).__name__}, expected a string")
+            raise self.malformed(f"has a field of type {type(found).__name__}, expected a string")
         return found
 
     def octets(self) -> bytes:
         found = self._next()
         if not isinstance(found, bytes):
-            raise self.malformed(f"has {type(found).__name__}, expected bytes")
+            raise self.malformed(f"has a field of type {type(found).__name__}, expected bytes")
         return found
 
     def flag(self) -> bool:
         found = self._next()
         if not isinstance(found, bool):
-            raise self.malformed(f"has {type(found).__name__}, expected true or false")
+            raise self.malformed(
+                f"has a field of type {type(found).__name__}, expected true or false"
+            )
         return found
 
     def optional_text(self) -> str | None:
@@ -55,7 +57,9 @@ class Fields:
         """Read an integer between `least` and `most`, inclusive."""
         found = self._next()
         if not isinstance(found, int) or isinstance(found, bool) or not least <= found <= most:
-            raise self.malformed(f"has {found!r:.40}, expected an integer from {least} to {most}")
+            raise self.malformed(
+                f"has a field with value {found!r:.40}, expected an integer from {least} to {most}"
+            )
         return found
 
     def optional_integer(self) -> int | None:
@@ -73,11 +77,11 @@ class Fields:
         return Fields(self._name, [found], self._what).time_us()
 
     def cursor(self) -> Cursor:
-        """Read a cursor from the next two fields, epoch and generation."""
+        """Read the next two fields, a model version and a fencing token, as a Cursor."""
         return Cursor(self.integer(), self.integer())
 
     def optional_cursor(self) -> Cursor | None:
-        """Read a list of epoch and generation, or null."""
+        """Read a [model version, fencing token] pair as a Cursor, or return None if the field is null."""
         found = self._next()
         return None if found is None else Fields(self._name, found, "cursor", 2).cursor()
 
@@ -98,12 +102,14 @@ class Fields:
         return (among.inner(what, length) for _ in range(among.length))
 
     def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
-        """Read a list of lists whose first fields are strictly ascending names."""
+        """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""
         last: str | None = None
         for entry in self.entries(what, length):
             name = entry.text()
             if last is not None and name <= last:
-                raise self.malformed(f"lists {what} {name!r} after {last!r}")
+                raise self.malformed(
+                    f"lists {what} {name!r} after {last!r}, but names must be sorted and unique"
+                )
             last = name
             yield name, entry
 

@@ -1,7 +1,7 @@
-"""The lease that gives one process at a time the right to write to a checkpoint store.
+"""The lease, an expiring lock that lets one process at a time write to a checkpoint store.
 
-The holder is the process whose record (ps.store.lease_record) has the highest fencing token. That token is
-the generation of every block and manifest that it writes, and each manifest renews the lease.
+The holder is the process whose record (ps.store.lease_record) has the highest fencing token. The holder
+labels every checkpoint file with that token, and each checkpoint renews the lease.
 
 A lease ends when it is released or its process is seen to be dead. If that cannot be seen, on another machine
 or in a store without locks, the lease expires unless it is renewed.
@@ -95,7 +95,7 @@ def acquire_lease(
 
 
 def current_holder(location: Location, now_us: int) -> LeaseHolder | None:
-    """Return the holder that would block acquire_lease() now, or None. Raises StoreUnavailableError."""
+    """Return the process that holds the store's write lock, or None. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     if record is None or record.released:
         return None
@@ -146,8 +146,8 @@ def _next_lease(
             raise StoreInUseError(location.url, _newest_holder(location)) from error
         return lease
     raise StoreUnavailableError(
-        f"store {location.url}: {_ATTEMPTS} other processes took the lease in a row; find out what is "
-        "starting them"
+        f"cannot lock store {location.url}: {_ATTEMPTS} other processes in a row locked it first; stop "
+        "whatever keeps starting them"
     )
 
 
@@ -172,7 +172,7 @@ class Lease:
 
     @property
     def fencing_token(self) -> int:
-        """The lease's fencing token, which labels all blocks and manifests that this writer writes."""
+        """The lease's fencing token, which labels every checkpoint file that this process writes."""
         return self._record.fencing_token
 
     def check(self) -> None:
@@ -204,10 +204,10 @@ class Lease:
             raise FencedError(self._location.url, own, found.fencing_token)
 
     def renew(self, admin: str | None = None) -> None:
-        """Extend the lease, and publish the admin service's address if it has changed.
+        """Extend the checkpoint store lock, and record the admin service's address in it if that changed.
 
-        Call this often, including with every manifest. It writes only when a renewal is due. Raises as
-        check() does.
+        Call this often, including at every checkpoint. It writes only when a renewal is due, and raises the
+        same errors as check().
         """
         now_us = self._clock.now_us()
         holder = self._record.holder
@@ -251,7 +251,8 @@ class Lease:
         self.check()
         if self.fencing_token != token:
             raise StoreUnavailableError(
-                f"store {self._location.url} rejected lease {token} but does not list it; try again"
+                f"store {self._location.url} rejected the new lock file (lease {token}) but does not "
+                "list it; try again"
             )
         return token
 
@@ -263,9 +264,9 @@ class Lease:
 
 
 class StoreLease(Lease):
-    """A thread-safe lease on a checkpoint store, which a job holds for as long as its process runs.
+    """A thread-safe write lock on a checkpoint store, which a job holds for as long as its process runs.
 
-    advance() increments its fencing token, and writes use the newest token.
+    advance() increments the lock's fencing token, and writes use the newest token.
     """
 
     def __init__(
@@ -301,14 +302,11 @@ class StoreLease(Lease):
 
     @property
     def first_fencing_token(self) -> int:
-        """The first fencing token. No file written by this process has a lower generation."""
+        """The token at which this process acquired the lease. None of its files has a lower token."""
         return self._first_fencing_token
 
     def advance(self) -> int:
-        """Take and return the next fencing token, which all later writes use.
-
-        Raises FencedError if another process has taken the lease, or StoreUnavailableError.
-        """
+        """Take and return the next fencing token for writes. Raises FencedError or StoreUnavailableError."""
         with self._renewing:
             return self._newest.advance()
 
@@ -336,7 +334,7 @@ class _StoreLock:
 
     @staticmethod
     def try_take(location: Location) -> tuple[_StoreLock | None, LockState]:
-        """Try to take the lock. Return it, or None, together with the state that was found.
+        """Try to lock a local store. Return the lock or None, and whether it was free, held or unknown.
 
         Raises StoreUnavailableError if the lock file is missing and cannot be created.
         """
@@ -366,7 +364,7 @@ class _StoreLock:
 
 
 def _is_held_by_the_same_job(location: Location, holder: LeaseHolder) -> bool:
-    """Return whether a process of the same job holds the newest lease. Raises StoreUnavailableError."""
+    """Return whether the store's last writer is a process of the same job. Raises StoreUnavailableError."""
     _, record = newest_lease(location)
     return record is not None and record.holder.who == holder.who
 

@@ -163,14 +163,13 @@ def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:
 
 
 def check_lease_file(location: Location, name: str) -> None:
-    """Verify one lease file, for ps.store.verify.
-
-    Raises CorruptFileError, ForeignFileError, FileMissingError or StoreUnavailableError.
-    """
+    """Verify one lock (lease) file of a checkpoint store. Raises a StoreError if it is unusable."""
     record = decode_lease(location.read(name), name)
     if record.fencing_token != fencing_token_of(name):
         raise CorruptFileError(
-            name, f"unexpectedly holds the lease of fencing token {record.fencing_token}"
+            name,
+            f"the file is corrupt: it holds lease number {record.fencing_token}, which its name "
+            "does not match",
         )
 
 

@@ -55,11 +55,11 @@ class StoreUsage:
 
     @property
     def bytes(self) -> int:
-        """The approximate size of all files. New manifests are included at the next count."""
+        """The approximate size of the store's files. New manifests are included only after count() runs."""
         return self._bytes
 
     def add(self, at: Cursor, size: int) -> None:
-        """Record a new checkpoint whose blocks have `size` bytes."""
+        """Record a new checkpoint whose incremental files total `size` bytes."""
         with self._changing:
             if at not in self._checkpoints:
                 self._checkpoints.add(at)
@@ -67,7 +67,7 @@ class StoreUsage:
             self._since[at] = size
 
     def add_bytes(self, size: int) -> None:
-        """Record files that no checkpoint references yet."""
+        """Add the size of files that no checkpoint references yet to the store's total size."""
         with self._changing:
             self._bytes += size
 
@@ -101,9 +101,9 @@ PAUSE_TIMEOUT_S = 300.0
 
 @dataclass(frozen=True, slots=True)
 class MaintenancePolicy:
-    """The settings for background compaction and pruning.
+    """The settings for merging a checkpoint store's files (compaction) and deleting old ones (pruning).
 
-    compact_least_bytes: The minimum total size of incremental blocks that triggers a compaction by size.
+    compact_least_bytes: Incremental files must total this many bytes before their size triggers compaction.
     prune_checkpoints: The number of checkpoints between two prunings.
     in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
     retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
@@ -123,8 +123,8 @@ class Maintenance:
 
     Failures are retried with exponential backoff, and each kind is logged once.
 
-    stored: The store's usage. compacting: Whether base snapshots are being written.
-    restored: A checkpoint to keep until the writer commits. writing_since: This process's first generation.
+    stored: The store's checkpoint count and size. compacting: Whether a compaction is running.
+    restored: A checkpoint to keep until the next is written. writing_since: This process's first lease token.
     """
 
     def __init__(
@@ -139,9 +139,9 @@ class Maintenance:
         on_kept: Callable[[Positions], None] | None = None,
         run_tasks: RunTasks = run_in_place,
     ) -> None:
-        """Create the thread without starting it. `run_tasks` runs large compactions.
+        """Create the background thread without starting it. `run_tasks` runs large compactions.
 
-        on_kept: Called at the start and after each pruning, with the oldest positions of any kept checkpoint.
+        on_kept: Called at the start and after each pruning with the kept checkpoints' lowest stream offsets.
         """
         self._location = location
         self._writer = writer

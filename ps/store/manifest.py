@@ -37,9 +37,9 @@ _MOST_BLOCKS = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class ShardChain:
-    """The files from which one shard is restored: a base snapshot, then incremental blocks in order.
+    """The files that restore one shard: a full snapshot, then incremental updates (`blocks`) in order.
 
-    base: The snapshot's cursor, or None to start empty. positions: The shard's stream offsets once restored.
+    base: The snapshot's version, or None to start empty. positions: The restored shard's stream offsets.
     """
 
     shard: int
@@ -49,7 +49,7 @@ class ShardChain:
 
     @property
     def cursor(self) -> Cursor:
-        """The shard's sync epoch and generation once restored, or (0, 0) if it has no files."""
+        """The model version and fencing token of the shard's last file, or (0, 0) if it has no files."""
         if self.blocks:
             return self.blocks[-1]
         return self.base or Cursor(0, 0)
@@ -59,11 +59,11 @@ class ShardChain:
 class Manifest:
     """The immutable record of one checkpoint, which is written after all the files that it references.
 
-    at: The checkpoint's cursor. Epochs always increase. model: The current fingerprint in the block headers.
-    shards: One chain per shard, with buckets divided evenly. aligned: Whether all shards have equal
-        positions.
-    event_ts_us: The event clock. ingest_us: The wall time at which the epoch's oldest example was read.
-    bytes_written: The size of this epoch's blocks. rows: Each table's row count over all shards.
+    at: The model version, which only increases, and fencing token. model: The model's current fingerprint.
+    shards: Each shard's files, with hash buckets divided evenly among the shards.
+    aligned: Whether all shards were saved at the same stream offsets. event_ts_us: The latest event time.
+    ingest_us: The wall time at which the oldest example of this model version was read.
+    bytes_written: The size of this version's incremental files. rows: Each table's row count over all shards.
     skips: The stream ranges that were rolled back. worker: Opaque worker state (metrics, guard, counts).
     """
 
@@ -83,18 +83,16 @@ class Manifest:
 
     @property
     def holds_all_shards(self) -> bool:
-        """Whether every shard has saved a block, if only an empty one."""
+        """Whether the checkpoint includes at least one file, even an empty one, from every shard."""
         return bool(self.shards) and all(chain.cursor.epoch for chain in self.shards)
 
     @property
     def holds_model(self) -> bool:
-        """Whether the checkpoint holds a trained model. A job also writes checkpoints before its first
-        example.
-        """
+        """Whether the checkpoint holds a trained model, rather than predating the first example."""
         return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
 
     def check_aligned(self) -> None:
-        """Raise SpecError if the shards are at different positions, which prevents resharding."""
+        """Raise SpecError if the shards were saved at different stream offsets, which prevents resharding."""
         if not self.aligned:
             raise SpecError(
                 f"in checkpoint {self.at.epoch}, the shards are at different positions of the stream, "
@@ -118,16 +116,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 
 def decode_manifest(data: bytes, name: str) -> Manifest:
-    """Parse the manifest file `name`.
-
-    Raises CorruptFileError if it is invalid or does not match its name, or ForeignFileError for another
-    version.
-    """
+    """Parse a checkpoint manifest file. Raises CorruptFileError, or ForeignFileError for another version."""
     manifest = read_manifest(open_record(FileKind.MANIFEST, data, name), name)
     if cursor_of(name) != manifest.at:
         raise Fields(name, [], "").malformed(
-            f"unexpectedly holds the checkpoint of epoch {manifest.at.epoch}, generation "
-            f"{manifest.at.generation}"
+            "the file does not match its name: it holds the checkpoint of model version "
+            f"{manifest.at.epoch} (fencing token {manifest.at.generation})"
         )
     return manifest
 
@@ -207,7 +201,7 @@ def _description_fields(description: ModelDescription) -> list[object]:
 
 
 def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
-    """Serialize a dense variable's description. `sliced` is omitted if False, for older releases."""
+    """Serialize a dense variable's description. Omit a false `sliced` flag so older releases can read it."""
     fields = [name, list(variable.shape), variable.state_size, variable.optimizer, variable.parts]
     return [*fields, True] if variable.sliced else [*fields]
 
@@ -215,7 +209,7 @@ def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
 def _read_dense(variable: Fields, *, has_parts: bool) -> DenseDescription:
     length = 5 if has_parts else 4
     if variable.length not in (length, length + 1):
-        raise variable.malformed(f"is not a list of {length} or {length + 1}")
+        raise variable.malformed(f"is not a list of {length} or {length + 1} fields")
     return DenseDescription(
         shape=_read_shape(variable.inner("shape")),
         state_size=variable.integer(),
@@ -289,20 +283,20 @@ def _read_chains(fields: Fields) -> tuple[ShardChain, ...]:
     for entry in fields.entries("chain", 4):
         shard = entry.integer()
         if shard != len(chains):
-            raise fields.malformed(f"lists shard {shard} as number {len(chains)}")
+            raise fields.malformed(f"lists shard {shard} where shard {len(chains)} was expected")
         base = entry.optional_cursor()
         blocks = _read_runs(entry)
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         if not all(map(lt, epochs, epochs[1:])):
-            raise fields.malformed(f"lists the epochs of shard {shard} out of order")
+            raise fields.malformed(f"lists the checkpoint files of shard {shard} out of order")
         chains.append(ShardChain(shard, base, blocks, _read_counts(entry, "position")))
     if not chains:
-        raise fields.malformed("has no shards")
+        raise fields.malformed("lists no shards, but a checkpoint needs at least one")
     return tuple(chains)
 
 
 def _runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
-    """Encode cursors as runs of [first epoch, generation, count]. Most chains are a single run."""
+    """Run-length encode consecutive model versions as [first version, fencing token, count] lists."""
     runs: list[list[int]] = []
     for epoch, generation in cursors:
         if runs and runs[-1][1] == generation and epoch == runs[-1][0] + runs[-1][2]:
@@ -317,7 +311,9 @@ def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
     for run in fields.entries("run of blocks", 3):
         epoch, generation, count = run.integer(), run.integer(), run.integer(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
-            raise run.malformed(f"makes a chain longer than {_MOST_BLOCKS:,} blocks")
+            raise run.malformed(
+                f"gives one shard more than the limit of {_MOST_BLOCKS:,} incremental files"
+            )
         # This builds each Cursor(epoch, generation) without a Python call per cursor.
         pairs = zip(range(epoch, epoch + count), repeat(generation), strict=False)
         cursors += map(tuple.__new__, repeat(Cursor), pairs)
@@ -333,7 +329,9 @@ def _read_ranges(entry: Fields) -> tuple[tuple[int, int], ...]:
     for pair in entry.entries("range", 2):
         begin, end = pair.integer(), pair.integer()
         if begin >= end:
-            raise pair.malformed(f"[{begin}, {end}) is empty")
+            raise pair.malformed(
+                f"[{begin}, {end}) is empty, but a range of stream offsets must end after it begins"
+            )
         ranges.append((begin, end))
     return tuple(ranges)
 
@@ -348,5 +346,7 @@ def decode_snapshot(data: bytes, name: str) -> Snapshot:
     fields = Fields(name, open_record(FileKind.SNAPSHOT, data, name), "snapshot", 3)
     found = fields.text()
     if found != snapshot_of(name):
-        raise CorruptFileError(name, f"unexpectedly holds snapshot {found!r}")
+        raise CorruptFileError(
+            name, f"the file does not match its name: it holds snapshot {found!r}"
+        )
     return Snapshot(found, fields.time_us(), read_manifest(fields.take(), name))

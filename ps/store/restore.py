@@ -95,7 +95,7 @@ def taken_over(
     reset_filter: ResetFilter,
     resliced: Mapping[str, DenseDelta] | None,
 ) -> Block:
-    """Convert a stored block to the job's current model. `resliced` is the result of resliced_dense()."""
+    """Adapt saved shard data to the job's current model. `resliced` is the result of resliced_dense()."""
     if resliced is None:
         return replace(reset_filter.block(block), model=spec.model)
     own = {one.key: resliced[one.key] for one in spec.dense if one.key in resliced}
@@ -116,7 +116,6 @@ def _restored(
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
-    """Restore one shard from its base snapshot and incremental blocks."""
     shard = Shard(spec)
     base = chain.base
     if base is not None:
@@ -137,7 +136,7 @@ def _restored(
 
 
 class _Resharding:
-    """A restore onto a different number of shards, which sends each row to its bucket's new owner."""
+    """A restore onto a different number of shards, which moves each row to the shard that now owns its ID."""
 
     def __init__(
         self,
@@ -185,7 +184,7 @@ class _Resharding:
         return [shard for shard, _ in self._shards]
 
     def _reserve(self) -> None:
-        """Reserve memory for the bases' rows, which hashing spreads evenly over buckets."""
+        """Reserve memory in each new shard for its expected share of the rows in the saved snapshots."""
         for shard, own in self._shards:
             rows: dict[str, float] = {}
             for chain, _ in self._chains:
@@ -195,7 +194,7 @@ class _Resharding:
             shard.reserve({name: int(n) for name, n in rows.items()})
 
     def _load(self, chain: ChainReader) -> Block | None:
-        """Load one old shard's rows into the new shards, and return the old shard's header."""
+        """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
         header = None
         if chain.base is not None:
             header = chain.base.header
@@ -221,8 +220,6 @@ class _Resharding:
 
 
 class _Progress:
-    """A counter that reports the bytes read so far and the total."""
-
     def __init__(self, chains: Iterable[ChainReader], on_progress: OnProgress | None) -> None:
         self._on_progress = on_progress
         self._done = 0

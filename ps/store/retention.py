@@ -37,10 +37,10 @@ _LEASES_KEPT = 8
 
 @dataclass(frozen=True, slots=True)
 class PrunePlan:
-    """The checkpoints and files that pruning deletes.
+    """The checkpoints (oldest first) and files that pruning deletes from a checkpoint store.
 
-    checkpoints: Oldest first. files, bytes: The unneeded blocks and bases, and their size.
-    leftovers, leftover_bytes: Old corrupt manifests, old leases and abandoned files. prune() sets the size.
+    files: The snapshot and incremental files that are no longer needed. bytes: Their total size.
+    leftovers: Old corrupt manifests, old lock records and abandoned files. prune() sets their leftover_bytes.
     doubtful: The number of checkpoints that look too old but are kept, because their age is uncertain.
     """
 
@@ -68,10 +68,10 @@ def plan(
     The newest checkpoint and named snapshots always stay, and count toward the limits. Raises StoreError or
     CorruptFileError if a snapshot is corrupt or a manifest has another format version.
 
-    ages: The live writer's record of ages. Without it, timestamps are used unless the clock was changed.
+    ages: Checkpoint ages as the running job measured them. If None, use timestamps unless the clock changed.
     pinned: Further checkpoints to keep, such as the one that a job was restored from.
-    chains: The live writer's current files, which are kept even if no checkpoint references them.
-    writing_since: The live writer's first generation, by default the newest. unfinished: Temporary files.
+    chains: The running job's current files, which are kept even if no checkpoint references them.
+    writing_since: The running job's first fencing token, by default the newest. unfinished: Temporary files.
     """
     _reject_what_cannot_be_read(inventory)
     newest = inventory.newest
@@ -233,7 +233,7 @@ def _unreachable(
 ) -> list[tuple[str, int]]:
     """Return the name and size of each data file that no kept or upcoming checkpoint needs.
 
-    own: The live writer's first generation. Its files that are newer than the last checkpoint are kept.
+    own: The running job's first fencing token. Its files that are newer than the last checkpoint are kept.
     """
     chains = {chain.shard: set(chain.blocks) for chain in newest.shards}
 

@@ -1,6 +1,6 @@
 """The stored record of which models a job serves, and each model's share of the traffic.
 
-It exists only if the job has ever served another model. The lease holder replaces it atomically.
+It exists only if the job has ever served another job's model. The store's writer replaces it atomically.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class ModelSource:
 
 @dataclass(frozen=True, slots=True)
 class ServingRecord:
-    """The models that a job serves.
+    """The models that a job serves, and how it splits traffic among them.
 
-    version: Increases with every change, from 0. live: The model that gets all remaining traffic.
-    shares: The other models' traffic shares, by name. sources: All models except the job's own.
+    version: Increases with every change, from 0. live: The model that gets all traffic not given in `shares`.
+    shares: The challenger models' traffic shares, by name. sources: All models except the job's own.
     """
 
     version: int = 0
@@ -61,7 +61,7 @@ def read_serving_record(location: Location) -> ServingRecord:
 
 
 def check_serving_record(location: Location) -> ServingRecord:
-    """Read and verify the serving record. Raises a StoreError if it is missing or unreadable."""
+    """Read and verify the record of which models the job serves. Raises StoreError if that fails."""
     payload = open_record(FileKind.SERVING, location.read(SERVING), SERVING)
     fields = Fields(SERVING, payload, "serving record", 4)
     return ServingRecord(
@@ -86,7 +86,7 @@ def check_serving_record(location: Location) -> ServingRecord:
 
 
 def write_serving_record(location: Location, record: ServingRecord) -> None:
-    """Replace the serving record atomically. Raises StoreUnavailableError."""
+    """Atomically replace the record of which models the job serves. Raises StoreUnavailableError."""
     shares = [[name, round(share * _MILLION)] for name, share in record.shares.items()]
     sources = [
         [one.name, one.text, one.file, one.folder, one.store, one.added] for one in record.sources

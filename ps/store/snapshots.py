@@ -31,7 +31,7 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
         there = decode_snapshot(location.read(file), file)
         if there.manifest.at != at:
             raise SpecError(
-                f"a snapshot {name!r} already exists, for epoch {there.manifest.at.epoch}; choose "
+                f"a snapshot {name!r} already exists, for checkpoint {there.manifest.at.epoch}; choose "
                 "another name, or delete that snapshot"
             )
         return there
@@ -64,5 +64,5 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
 
 
 def is_held(location: Location) -> bool:
-    """Return whether the guard has paused publishing, so that replicas serve the last good snapshot."""
+    """Return whether the anomaly guard has paused model publishing, so replicas serve the last good snapshot."""
     return any(info.name == snapshot_file(LAST_GOOD) for info in location.list(SNAPSHOTS))

@@ -47,11 +47,11 @@ class TransferDifferences:
 
     @property
     def reset(self) -> frozenset[str]:
-        """The names of the parts that are not copied at all."""
+        """The names of the model parts that a warm start does not copy at all."""
         return frozenset(self.left_out) | self.afresh.keys()
 
     def reported(self) -> list[str]:
-        """Return a message for each difference."""
+        """Return a message for each model part that a warm start cannot copy unchanged."""
         lines = [f"reset: {name}: {how}" for name, how in sorted(self.afresh.items())]
         lines += [
             f"optimizer state reset: {name}: {how}" for name, how in sorted(self.new_state.items())
@@ -146,7 +146,7 @@ def _changed_slots(
 
 
 class TransferFilter(ResetFilter):
-    """A filter that converts another model's blocks for a warm start. `specs` covers all of the job's shards."""
+    """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
 
     def __init__(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str]
@@ -180,7 +180,7 @@ class TransferFilter(ResetFilter):
         return replace(kept, state=initial_state(optimizer, kept.weights))
 
     def block(self, block: Block) -> Block:
-        """Convert a block for the new model, clearing its offsets, clock, counters and filters."""
+        """Adapt saved shard data to the new model, dropping stream state such as offsets and ID counts."""
         dense = {name: self._renewed(name, value) for name, value in block.dense.items()}
         kept = self._kept.block(replace(block, dense=dense, tables={}))
         return replace(

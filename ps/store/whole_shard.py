@@ -98,7 +98,6 @@ def _rows(
 
 
 def _among(fids: U64, ordered: U64) -> Bool:
-    """Return a mask of the feature IDs that occur in the sorted array `ordered`."""
     if not ordered.size:
         return np.zeros(fids.size, dtype=np.bool_)
     places = np.minimum(np.searchsorted(ordered, fids), ordered.size - 1)

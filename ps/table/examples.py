@@ -103,7 +103,7 @@ def learn_stepwise(
     now_s: int,
     salt: int,
 ) -> F32:
-    """Train single-weight rows one example at a time, and return each prediction before its update.
+    """Train rows of a single weight one example at a time. Return the predictions made before each update.
 
     side_by_side: Whether the kernel may use its fast path for examples without repeated feature IDs.
     """

@@ -37,9 +37,9 @@ class Row:
 class TableRows:
     """The row storage and hash index behind a Table.
 
-    arrays: The table's memory. Each sync epoch replaces the tuple, so do not cache it.
-    reading: A stable view of the arrays for lookups. epoch: The number of the current sync epoch.
-    removed: The feature IDs removed in this epoch, followed by spare capacity.
+    arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
+    reading: A stable view of the arrays for lookups. epoch: The number of the model version in progress.
+    removed: The feature IDs removed since the last model version, followed by spare capacity.
     """
 
     __slots__ = (
@@ -145,11 +145,11 @@ class TableRows:
         return self.removed
 
     def removed_fids(self) -> U64:
-        """Return a copy of the feature IDs removed in the current sync epoch."""
+        """Return a copy of the feature IDs removed since the last model version."""
         return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
 
     def drain_removals(self) -> U64:
-        """Return the feature IDs removed in the current sync epoch, and clear the list."""
+        """Return the feature IDs removed since the last model version, and clear that list."""
         drained = self.removed_fids()
         self.arrays.counters[index.REMOVED] = 0
         self.removed = np.empty(_FIRST_REMOVALS, dtype=np.uint64)

@@ -15,9 +15,9 @@ _EMPTY: I64 = np.empty(0, np.int64)
 class SlateSteps(NamedTuple):
     """The order in which a kernel predicts and trains on examples. It is empty if there are no slates.
 
-    steps: i trains on example i, and ~i only predicts it. scored: The step that scores each example.
-    ends: For each example, the end of its run of overlapping slates.
-    longest: The largest number of feature IDs in such a run.
+    steps: An entry i means "train on example i", and an entry ~i means "only predict example i".
+    scored: For each example, the index of the step that gives its prediction.
+    ends: For each example, the end of its group of overlapping slates. longest: The most IDs in such a group.
     """
 
     steps: I64

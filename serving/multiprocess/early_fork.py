@@ -82,7 +82,6 @@ def take_forked() -> tuple[ForkedProcess, ProcessChannel] | None:
 
 
 def _is_alone() -> bool:
-    """Return whether the caller is the only thread in this process."""
     return [thread for thread, name in thread_names().items() if name != _HARMLESS] == [os.getpid()]
 
 

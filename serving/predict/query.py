@@ -52,9 +52,9 @@ class Query:
 
 @dataclass(frozen=True, slots=True)
 class QueryRules:
-    """The allowed fields and size limits of a request.
+    """The allowed fields and size limits of a prediction request.
 
-    also: Extra columns that are accepted and logged with impressions: statistics and other models' inputs.
+    also: Extra columns to accept and log with impressions, namely count features and other models' inputs.
     """
 
     fields: Mapping[str, InputField]
@@ -125,8 +125,6 @@ def _event_time(request: pb.PredictRequest, now_us: int) -> int:
 
 
 class _Reader:
-    """A parser for one request."""
-
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
         self._fields = rules.fields
         self._also = rules.also
@@ -151,7 +149,11 @@ class _Reader:
         for name, found in sizes.items():
             if found != size:
                 first = next(iter(sizes))
-                raise FeatureValueError(name, f"has {found} candidates, while {first!r} has {size}")
+                raise FeatureValueError(
+                    name,
+                    f"has {found} candidates, while {first!r} has {size}; each candidate column needs "
+                    "one entry per candidate",
+                )
         for column in packed.context:
             if _examples(column) != 1:
                 raise FeatureValueError(
@@ -161,9 +163,7 @@ class _Reader:
         return self._columns(packed.context), self._columns(packed.candidates), size
 
     def _knows(self, name: str, candidate: int | None) -> bool:
-        """Return whether the model accepts a column. Raises FeatureValueError if not, unless told to ignore
-        it.
-        """
+        """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
         if name in self._fields or name in self._also:
             return True
         if self._ignore_unknown:
@@ -243,7 +243,6 @@ class _Gathered:
 
 
 def _listed(value: Any) -> Sequence[Any]:
-    """Return one example's value as a sequence."""
     if value is None:
         return ()
     several: Sequence[Any] | None = getattr(value, "values", None)

@@ -37,7 +37,7 @@ def replica_of(
     buckets: BucketRange | None = None,
     awaits_catch_up: bool = False,
 ) -> Replica:
-    """Return an empty replica for these shards, given one spec per shard.
+    """Return an empty serving replica for the model whose shards `specs` describes.
 
     make_model: Creates the model to be served, if any. shared: Whether to use shared memory.
     buckets: The hash range of the feature IDs to hold (default: all). awaits_catch_up: See Replica.

@@ -84,7 +84,7 @@ class PartExchange:
         self._server.start()
 
     def turn_to(self, rows_at: Mapping[int, Sequence[str]], *, publishing: bool) -> None:
-        """Set the replica addresses of each model partition, and whether model updates are being published."""
+        """Set the addresses of the replicas that hold each model partition, and whether publishing is on."""
         self._addresses = rows_at
         self._rule.pause(paused=not publishing)
 

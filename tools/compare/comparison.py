@@ -41,10 +41,10 @@ class TrialConfig:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The result of one trial.
+    """The result of training one job configuration (a trial) in a comparison.
 
-    learning_s, reading_s: CPU seconds to predict, train and validate, and to read the shared stream.
-    stopped_with: If the trial was stopped early, the blocks of all trials running then, by number.
+    learning_s: CPU seconds to predict, train and validate. reading_s: CPU seconds to read the shared stream.
+    stopped_with: If this trial was stopped early, the loss sums of every trial then running, by trial number.
     error: The error that ended the trial, if any.
     """
 
@@ -61,7 +61,7 @@ class TrialResult:
 
 
 def training_only(plan: Plan) -> Plan:
-    """Return a plan that only trains, without a store, services or freshness metrics."""
+    """Return a copy of a job configuration with no checkpoint store, services or freshness metrics."""
     train = replace(
         plan.train,
         workers=1,
@@ -86,8 +86,8 @@ def compare(
 ) -> list[TrialResult]:
     """Train all configurations until the stream ends or `stop` is set, and return the results in order.
 
-    keep_all: Disable early stopping. hashed: Compute each model's digest.
-    on_progress: Receives the trials' progress twice a second. processes: Train there, not in this process.
+    keep_all: Disable early stopping. hashed: Compute a hash of each trained model.
+    on_progress: Receives progress twice a second. processes: Child processes to train in, if any.
     A trial's own failure goes to TrialResult.error. Raises startup errors, and RunError if a process dies.
     """
     trials: list[Trial] = []
@@ -125,7 +125,7 @@ def compare(
 
 
 def _same_examples(plans: Sequence[Plan]) -> list[list[tuple[int, Plan]]]:
-    """Group the plans that read identical training batches. Each plan is paired with its index."""
+    """Group the job configurations that read identical training batches, as (index, configuration) pairs."""
     found: list[list[tuple[int, Plan]]] = []
     for number, plan in enumerate(plans):
         for group in found:
@@ -152,5 +152,5 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 
 
 def _looks_up(plan: Plan) -> bool:
-    """Return whether training looks up embeddings per batch rather than per example. Only affects speed."""
+    """Return whether a job looks up embeddings once per batch, not per example. This only affects speed."""
     return plan.train.grain == "batch" or isinstance(plan.make_model(), LayeredModel)

@@ -38,7 +38,7 @@ class EarlyStopping:
         self._gaps: dict[int, float] = {}
 
     def look(self, models: Mapping[int, Blocks]) -> list[int]:
-        """Return the numbers of the trials to stop, given the loss sums of all running trials."""
+        """Return the numbers of the trials to stop early, given each running trial's summed losses."""
         records = BLOCKS * next(iter(models.values())).records
         if records < _FIRST_LOOK_RECORDS or len(models) < 2:
             return []
@@ -58,7 +58,7 @@ class EarlyStopping:
 
 
 class TrialMonitor(Protocol):
-    """A receiver of progress reports from all trials. Thread-safe."""
+    """A thread-safe receiver of progress reports from the job configurations (trials) being compared."""
 
     def record(self, number: int, blocks: Blocks) -> None:
         """Report that a trial has reached an early-stopping check, with its loss sums so far."""
@@ -70,10 +70,10 @@ class TrialMonitor(Protocol):
 
 
 class TrialPruner:
-    """A TrialMonitor that stops losing trials early, unless `keep_all` is set.
+    """A TrialMonitor that stops the worse job configurations (trials) early, unless `keep_all` is set.
 
     on_stop: Called with the number of a trial to stop. Set it before training starts.
-    stopped: For each stopped trial, the blocks of all trials that were running then.
+    stopped: For each stopped trial, the loss sums of all trials that were running when it was stopped.
     """
 
     def __init__(self, settings: int, *, keep_all: bool) -> None:

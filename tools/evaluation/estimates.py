@@ -27,13 +27,13 @@ class Estimate(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LoggedChoices:
-    """The n logged choices, as arrays of length n, sorted by request and position.
+    """The n logged choices of items, as arrays of length n, sorted by request and position.
 
     requests: The request number of each choice, ascending from 0 without gaps.
-    propensities, targets: The probability of each choice given those above it, under the logging policy
-        (always above 0) and under the target policy.
-    predicted, expected: A model's predicted reward for the logged choice and for the target policy's choice
-        at the same position, or None without a model.
+    propensities: The logging policy's probability of each choice given those above it, always above 0.
+    targets: The same probability under the target policy.
+    predicted: A reward model's prediction for the logged choice, or None without a model.
+    expected: That model's prediction for the target policy's choice at the same position, or None.
     """
 
     requests: I64

@@ -30,13 +30,13 @@ _BUSY = 0.85
 class LoadSummary:
     """The metrics of one load test.
 
-    asked_per_s, sent_per_s, answered_per_s: The rates of due, sent and timely successful requests.
-    latency_ms: Percentiles for successful requests, measured from when they were due.
-    failed, faults: The count and one error message per gRPC status (or UNSENT).
-    staleness_s, event_age_s: The age of the weights, and of the newest event that they were trained on.
+    asked_per_s: The target request rate. sent_per_s: The rate at which requests were actually sent.
+    answered_per_s: The rate of timely successful responses. driver_cpu: The cores that this process used.
+    latency_ms: Percentiles for successful requests, measured from their scheduled send time.
+    failed: The number of failures per gRPC status (or UNSENT). faults: One error message per status.
+    staleness_s: The age of the served weights. event_age_s: The age of the newest event they were trained on.
     epochs: The first and last model version. unknown_ids: Mean IDs without an embedding per response.
-    late, driver_late: The fraction of requests sent late, and sent late although a thread was free.
-    driver_cpu: The cores that this process used.
+    late: The fraction of requests sent late. driver_late: The fraction sent late although a thread was free.
     """
 
     requests: int

@@ -32,12 +32,11 @@ _YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class ScoringExamples:
-    """The n examples of a chunk in file order, of which m can be scored.
+    """The n examples of a chunk of records, in file order, of which m can be scored.
 
-    rows, items: int64[n], each example's row in the chunk (ascending) and its 0-based index in that row's
-        lists.
-    batch, usable: The features and the int64[m] indices of the examples that can be scored.
-    unusable, without: The reasons for rejecting examples (by index) and rows that yield no example (by row).
+    rows: Each example's row in the chunk, int64[n], ascending. items: Its 0-based index in that row's lists.
+    batch: The features of the m examples that can be scored. usable: Their indices, int64[m].
+    unusable: Why examples were rejected, by index. without: Why rows yielded no example, by row.
     slates: The slate boundaries in `batch`, or None if predictions do not depend on slates.
     """
 
@@ -53,10 +52,10 @@ class ScoringExamples:
 
 
 class ExampleReader:
-    """Builds examples from unlabeled records, which need a timestamp only if a feature uses it.
+    """A builder of examples from unlabeled records, which need a timestamp only if a feature uses it.
 
-    `answers` names the model's outputs. If predictions depend on slates, `slate_columns` lists the columns
-    that group records, and `lacks_slates` is true if the file has neither such a column nor lists.
+    answers: The names of the model's outputs. slate_columns: The columns that group records into slates.
+    lacks_slates: True if predictions depend on slates, but the file has no slate column and no item lists.
     """
 
     def __init__(
@@ -157,10 +156,7 @@ class ExampleReader:
 
 
 def _without_clicks(examples: ExampleSpec, available: Sequence[str]) -> ExplodeSpec | None:
-    """Return the settings that expand list columns into one example per item, without labels.
-
-    Returns None if the file already has one row per item.
-    """
+    """Return the rule that expands list columns into one unlabeled example per item, or None if unneeded."""
     spec = examples.explode
     if spec is None or next(iter(spec.lists.values())) not in available:
         return None

@@ -45,10 +45,7 @@ _LOW_BITS = 63
 
 
 class _Examples(NamedTuple):
-    """Examples by column. `keys` are equal within an impression, and `places` are stream positions.
-
-    `others` is float32[n, others]: baseline scores, or NaN.
-    """
+    """Scored examples as parallel arrays. `keys` identifies impressions, and `others` has baseline scores."""
 
     keys: U64
     places: I64
@@ -101,7 +98,7 @@ class _Sums(NamedTuple):
 
     @classmethod
     def of(cls, sums: I64, windows: I64) -> _Sums:
-        """Add up per-impression sums, int64[m, sums], in total and by their windows, int64[m]."""
+        """Add up m impressions' metric terms, in total and per time window (`windows`, int64[m])."""
         numbers = np.unique(windows[windows != NO_WINDOW])
         by_window = [sums[windows == number].sum(axis=0) for number in numbers]
         shape = len(numbers), sums.shape[1]
@@ -116,7 +113,7 @@ class _Sums(NamedTuple):
         return _Sums(self.total, self.numbers[-most:], self.windows[-most:])
 
     def _spread(self, numbers: I64) -> I64:
-        """Return the per-window sums expanded to the window numbers `numbers`, with zeros for added windows."""
+        """Return the per-window metric sums for the time windows `numbers`, with zeros for new windows."""
         if len(numbers) == len(self.numbers):
             return self.windows
         windows = np.zeros((len(numbers), len(self.total)), self.windows.dtype)
@@ -136,8 +133,8 @@ def impression_keys(names: Sequence[str], codes: I64) -> U64:
 class RankingMetrics:
     """Ranking metrics, in total and for the latest `windows` event-time windows.
 
-    reach: An impression spans fewer examples than this, possibly interleaved with others. Up to twice as many
-        examples are buffered. 0 means that each impression comes in one update.
+    reach: All examples of one impression lie within a stretch of fewer than `reach` consecutive examples. Up
+        to twice as many are buffered. 0 means that each impression arrives in a single update() call.
     others: The number of baseline scores per example, whose GAUC is also measured.
     An impression counts in the latest window of any of its examples.
     """
@@ -157,10 +154,10 @@ class RankingMetrics:
     def update(
         self, keys: U64, scores: F32, clicked: Bool, windows: I64, others: F32 | None = None
     ) -> None:
-        """Add examples in stream order. Scores must be non-negative.
+        """Add scored examples in stream order. Scores must be non-negative.
 
-        `keys` are equal within an impression (see impression_keys). `windows` has window numbers or
-        NO_WINDOW. `others` is float32[n, others], if known.
+        keys: Each example's impression key. windows: Each example's time window number, or NO_WINDOW.
+        others: The scores of baseline models, float32[n, baselines], if known.
         """
         if others is None:
             others = np.full((len(keys), self._others), np.nan, np.float32)
@@ -267,7 +264,7 @@ class RankingMetrics:
         self._settled = _Sums(sums[0], numbers, sums[1:])
 
     def _known(self) -> _Sums:
-        """Return the cached sums, including impressions that may be incomplete. Do not modify the result."""
+        """Return the cached metric sums, including unfinished impressions. Do not modify the result."""
         if self._all is None:
             self._all = self._settled
             if len(self._pending.keys):
@@ -287,7 +284,7 @@ class RankingMetrics:
         return examples, numbers, np.concatenate([[0], begins, [len(numbers)]])
 
     def _ranked(self, examples: _Examples, numbers: I64, begins: I64) -> tuple[I64, I64]:
-        """Return each impression's sums, int64[m, sums], and its window, int64[m]."""
+        """Return the ranking metric terms of m impressions, int64[m, terms], and their time windows."""
         # One combined key sorts faster. The bits of non-negative floats sort like their values.
         bits = (examples.scores + np.float32(0)).view(np.uint32)
         order = np.argsort(numbers << 32 | ~bits)

@@ -27,7 +27,7 @@ TICKS_PER_PASS = 1 << 32
 
 
 class Windows(Protocol):
-    """The interface that grants a worker the event-time windows it may read (worker.alignment.Alignment)."""
+    """The interface that keeps workers in step by granting each one event-time windows to read."""
 
     def window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
 
@@ -40,10 +40,10 @@ class Windows(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BatchingRules:
-    """The rules for splitting a stream into batches. `first_tick` offsets all time bucket numbers.
+    """The rules for splitting a stream into batches. `first_tick` is added to every time bucket number.
 
-    times, sizes: Functions that return each row's event time in microseconds, and its number of examples.
-    size_at: A function that returns the batch size limit at a stream position.
+    times: Returns each row's event time in microseconds. sizes: Returns each row's number of examples.
+    size_at: Returns the batch size limit, given the number of records read so far.
     """
 
     times: Callable[[MicroBatch], I64]
@@ -55,7 +55,7 @@ class BatchingRules:
 def aligned(
     pieces: Iterator[MicroBatch | None], windows: Windows, cutting: BatchingRules
 ) -> Iterator[MicroBatch | None]:
-    """Yield records once the other workers reach their time window. None marks each batch boundary."""
+    """Hold records back until all workers reach their event-time window. Yield None after each batch."""
     buffer = _Buffer(cutting)
     try:
         for piece in pieces:
@@ -77,7 +77,7 @@ def aligned(
 def _released(
     buffer: _Buffer, windows: Windows, *, flush: bool
 ) -> Generator[MicroBatch | None, None, bool]:
-    """Yield the full buffered batches, or all records with `flush`. Return False if the worker is stopping."""
+    """Yield the buffer's full batches (all records if `flush`) as their time windows are granted."""
     while buffer.has_batch or (flush and not buffer.is_empty):
         window = windows.window(*buffer.outlook())
         if window is None:
@@ -133,7 +133,7 @@ class _Buffer:
         self._ticks = ticks
 
     def outlook(self) -> tuple[list[int], int]:
-        """Return the time buckets of examples 1, 2, 4, ..., and the last bucket that fits in the next batch."""
+        """Return the time buckets of the 1st, 2nd, 4th, ... buffered example, and the last to fit a batch."""
         fitting = self._fitting(self._size())
         before = self._before[: fitting + 1] - self._before[0]
         marks = (1 << np.arange(int(before[-1]).bit_length())) - 1

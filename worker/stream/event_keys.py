@@ -39,7 +39,7 @@ _NO_SLOT = np.uint64(0)
 class EventKeys:
     """The deduplication keys of a batch's records, hashed from the column that identifies an event.
 
-    places, rows: The records' ascending stream positions, and the state row to store for each.
+    places: The records' ascending indices in the stream. rows: The row to store to mark each event as seen.
     within_s: The largest time difference at which equal keys are the same event.
     are_distinct: True if the keys are known to differ from each other.
     """
@@ -95,9 +95,9 @@ class EventKeys:
 class UniqueEvents:
     """The settings for detecting duplicate events by the value of `column`.
 
-    within_s, missing: The maximum time between duplicates (None for no limit), and the strings for no value.
+    within_s: The maximum time between duplicates, or None for no limit. missing: Strings that mean no value.
     each: The number of consecutive offsets per event, if a source expands it to several records.
-    name_in_source: Returns a partition's name without its pass suffix.
+    name_in_source: Returns a partition's name without the suffix that marks a repeated pass over the data.
     """
 
     column: str
@@ -126,7 +126,7 @@ class UniqueEvents:
         return keys if present.all() else keys.chosen(np.flatnonzero(present))
 
     def _marks(self, raw: MicroBatch, places: I64) -> U32:
-        """Return a non-zero 24-bit hash of each event's source position, the same in every pass."""
+        """Return a nonzero 24-bit hash of each event's partition and offset, the same in every data pass."""
         at = places - raw.begin
         names = map(self.name_in_source, raw.partitions)
         salts = np.array([xxh3_64_intdigest(name.encode()) for name in names], np.uint64)

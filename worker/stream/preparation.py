@@ -39,7 +39,7 @@ TOO_FAR_AHEAD = "event time too far ahead of the records around it, as those of 
 class CountedExamples(NamedTuple):
     """The examples that update stateful features such as counts, including those not used for training.
 
-    batch, groups, places: Their features, slate numbers and stream positions.
+    batch: Their features. groups: Their slate numbers. places: Their indices in the stream.
     learned: Each training example's index in `batch`, or -1 if already counted. None means the same order.
     numbers: The values whose means are tracked (model.assemble), if any.
     views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
@@ -53,11 +53,11 @@ class CountedExamples(NamedTuple):
     views: Bool | None = None
 
     def learning(self, rows: I64) -> CountedExamples:
-        """Return a copy in which only the given rows are trained on. All examples still update the state."""
+        """Return a copy that trains only on `rows`. All examples still update stateful features."""
         return self._replace(learned=rows if self.learned is None else self.learned[rows])
 
     def without(self, places: I64, rows: I64) -> CountedExamples:
-        """Remove the examples at the stream positions `places`. `rows` are the remaining training examples."""
+        """Remove the examples whose stream indices are in `places`. `rows` are the training rows to keep."""
         left = ~np.isin(self.places, places)
         own, learned = np.flatnonzero(left), self.learned
         if learned is not None:
@@ -77,11 +77,11 @@ class CountedExamples(NamedTuple):
 class Prepared:
     """A training batch with the records it was made from. Row i of both is the same example.
 
-    retimed, repeated: The number of rows whose event time was replaced, and of dropped duplicates.
-    lookups: The batch's lookups, if they were built once for several models.
+    retimed: The number of rows whose event time was replaced. repeated: The number of dropped duplicates.
+    lookups: The batch's embedding lookups, if they were built once for several models.
     replayed: The number of replayed examples at the batch's end, which have no record (worker.stream.replay).
-    keys: The deduplication keys of all usable records, including those that were sampled out.
-    seen: The examples that update state features (worker.enrichment), until these are filled in.
+    keys: The deduplication keys of all usable records, including those that negative sampling dropped.
+    seen: The examples that update count and sequence features, until worker.enrichment fills in the features.
     """
 
     records: MicroBatch
@@ -114,7 +114,7 @@ class Prepared:
         return replace(self, batch=self.batch.part(own, self.batch.spans), replayed=0)
 
     def without(self, rows: I64, reason: str) -> tuple[Prepared, I64]:
-        """Reject the records of these rows, and return the result and the remaining row indices."""
+        """Reject the records of `rows`. Return the batch without them, and the indices of the rows kept."""
         good = self.records.reject(dict.fromkeys(rows.tolist(), reason))
         left = np.flatnonzero(np.isin(self.records.places, good.places))
         return Prepared(good, select(self.batch, left), self.retimed, repeated=self.repeated), left
@@ -216,7 +216,10 @@ def _prepared(
 
 
 def _read_before_counted(seen: CountedExamples) -> CountedExamples:
-    """Duplicate interleaved slates' examples: one copy reads state at the slate's start, one updates it."""
+    """Duplicate each example, so that interleaved slates see count features as of the slate's start.
+
+    One copy reads the counts where its slate begins, and the other updates them in stream order.
+    """
     batch, n = seen.batch, seen.batch.size
     _, first, slate = np.unique(seen.groups, return_index=True, return_inverse=True)
     order = np.argsort(np.append(2 * first[slate], 2 * np.arange(n) + 1), kind="stable")
@@ -239,9 +242,9 @@ def _read_before_counted(seen: CountedExamples) -> CountedExamples:
 def _with_counters(
     seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
 ) -> CountedExamples | None:
-    """Merge the records that only update counters with the training examples that were not yet counted.
+    """Return the examples that update count features, or None if there are none.
 
-    Invalid counter records are dropped. Returns None if nothing remains.
+    These are the valid count-only records in `counters`, plus the training examples not yet counted.
     """
     found = examples.assemble(counters.columns, counters.event_ts_us)
     if found.bad_rows:

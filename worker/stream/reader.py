@@ -1,8 +1,8 @@
-"""The stream reader, which reads a source's partitions as one stream from the shards' positions.
+"""The stream reader, which merges a source's partitions into one stream and resumes where the shards stopped.
 
-After a restore, shards may be at different positions. A batch that only some shards have applied must be
-rebuilt identically, and no batch may cross a shard's position. So the stream is read in stages, from the
-oldest positions to those of each next shard, and then to its end.
+After a restore, shards may be at different stream offsets. A batch that only some shards have applied must be
+rebuilt identically, and no batch may cross a shard's offset. So the stream is read in stages, from the lowest
+offsets to those of each next shard, and then to its end.
 """
 
 from __future__ import annotations
@@ -117,13 +117,13 @@ class StreamReader:
         stop: int | None = None,
         only_uneven: bool = False,
     ) -> Iterator[MicroBatch]:
-        """Yield batches of these partitions, starting at the oldest position of any shard.
+        """Yield batches of these stream partitions, starting at the lowest offsets that any shard reached.
 
         Records that some shard has applied but that can no longer be read are rejected. Raises
         ingest.errors.SourceError for an unreadable partition after the others have ended.
 
-        partitions, states: The partitions in tie-breaking order, and each shard's positions (0 if absent).
-        place, stop: The stream positions at which to start counting and at which to end.
+        partitions: The partition names, in tie-breaking order. states: Each shard's offsets (0 if absent).
+        place: The number to give the first record. stop: The record number at which to end.
         only_uneven: Read only the records that some shards have applied and others have not.
         """
         failures: list[SourceError] = []
@@ -153,7 +153,7 @@ class StreamReader:
     def _ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        """Return each partition's order in the source, counting deleted partitions so that ranks never drop."""
+        """Number the stream partitions in source order. Deleted ones count too, so no number ever decreases."""
         if self._windows is None:
             return None
         listed = self._source.partitions()
@@ -169,7 +169,7 @@ class StreamReader:
         stop: int | None,
         failures: list[SourceError],
     ) -> Generator[MicroBatch]:
-        """Yield the batches from `begins` to `limits`, or to the end if `limits` is None."""
+        """Yield batches from the partition offsets `begins` up to `limits`, or to the end if that is None."""
         names = [name for name in begins if limits is None or begins[name] < limits[name]]
         # Start times matter only for unread partitions, and only if there are several partitions.
         earliest = self._begins([name for name in names if not begins[name] and len(names) > 1])
@@ -264,7 +264,7 @@ class StreamReader:
         return min(self._previewed(partition), default=BEFORE_ALL)
 
     def _first_times(self) -> I64:
-        """Return the first event times of the source's first partitions."""
+        """Return the event times of the first records in the source's first few partitions."""
         if not self._first:
             names = self._source.partitions()[:_PREVIEWED_PARTITIONS]
             self._first = [time for name in names for time in self._previewed(name)]
@@ -307,9 +307,10 @@ class StreamReader:
 
 
 def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> list[Positions]:
-    """Return the successive stream offsets to read up to, so that no batch crosses any shard's offset.
+    """Return the successive stream offsets to read up to when shards resume from different offsets.
 
-    If different shards are ahead in different partitions, the partitions are caught up one at a time.
+    Stopping there keeps a batch from crossing the offset that any shard has reached. If different shards are
+    ahead in different stream partitions, the partitions are caught up one at a time.
     """
     own = [{name: each.get(name, 0) for name in partitions} for each in states]
     ordered = sorted(own, key=lambda each: sum(each.values()))
@@ -336,7 +337,8 @@ def _gapless(chunks: Iterator[EventChunk], partition: str, begin: int) -> Iterat
                 raise SourceError(
                     partition,
                     begin,
-                    f"the source continued at {chunk.span.begin} instead; this is a bug in the source",
+                    f"the source was read from one offset but continued at {chunk.span.begin} instead; "
+                    "this is a bug in the source",
                 )
             begin = chunk.span.end
             yield chunk

@@ -147,7 +147,7 @@ def may_grow() -> bool:
 
 
 def scales(status: Mapping[str, Any]) -> bool:
-    """Return whether a report of Ray's monitor shows machines that an autoscaler started."""
+    """Return whether Ray's autoscaler status lists any machine that was started automatically."""
     report = status.get("autoscaler_report") or {}
     kinds = [
         *report.get("active_nodes", {}),

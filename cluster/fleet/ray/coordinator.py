@@ -70,10 +70,9 @@ _MOST_SAID = 10_000
 
 
 class CoordinatorActor:
-    """The coordinator as a Ray actor. It needs many threads, because all processes may send heartbeats at
-    once.
+    """The coordinator as a Ray actor. It needs many threads, since all heartbeats may arrive at once.
 
-    If Ray restarts it, it takes over from the store and the running processes.
+    If Ray restarts the actor, it recovers its state from the checkpoint store and the running processes.
     """
 
     def __init__(
@@ -84,9 +83,9 @@ class CoordinatorActor:
         events: EventsPlace | None,
         run: int,
     ) -> None:
-        """Start the job in the background. Raises the errors of resolving the job.
+        """Start the job in the background. Raises an error if the job's configuration is invalid.
 
-        `wanted` applies only to a fresh start. See JobActorFactory for the other arguments.
+        `wanted` says how to resume, on a fresh start only. See JobActorFactory for the other arguments.
         """
         set_up_process(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
@@ -143,7 +142,7 @@ class CoordinatorActor:
         """Return at once, to show that the actor is responsive."""
 
     def hear(self, message: str) -> None:
-        """Forward a message from another process to the CLI commands that are monitoring the job."""
+        """Forward a message from one of the job's processes to the CLI commands that monitor the job."""
         self._notify(message)
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
@@ -164,7 +163,7 @@ class CoordinatorActor:
     def look(self, process: str | None, seen: int, follower: str) -> JobPoll:
         """Return the job's status and the log messages that the caller has not seen yet.
 
-        process, seen: The coordinator process ID and the message count from the caller's previous poll.
+        process: The coordinator's process ID at the previous poll. seen: The message count at that poll.
         follower: Identifies the polling command, so that each command receives the job's final result.
         """
         self._followers.record(follower, ended=self._result is not None)
@@ -208,7 +207,7 @@ class CoordinatorActor:
     def hand_over(self) -> dict[str, Any] | None:
         """Stop the job but leave its replicas serving. Return None if the replicas were already stopped.
 
-        Otherwise returns a dict with `examples` and `unsaved`, or an empty dict if the job never ran.
+        Otherwise return the `examples` count and any save error as `unsaved`, or {} if the job never ran.
         """
         if self._running is None and self._failure is not None:
             self._is_handed_over = True

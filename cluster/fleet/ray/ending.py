@@ -27,7 +27,7 @@ _GONE_S = 20.0
 def end_all(
     job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
 ) -> None:
-    """Kill a job's actors except `but`, and release their placement groups. Raises RunError if any remain."""
+    """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
     kept = {one.name for one in but} | ({events_name(job)} if keeps_events else set())
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while names := [name for name in names_of(job) if name not in kept]:

@@ -91,14 +91,14 @@ class TakeOver:
         self._retiring = threading.Lock()
 
     def start(self, job: CoordinatorContext) -> None:
-        """Start the takeover in the background."""
+        """Start a background task that stops the old replicas once all new replicas are serving."""
         if self._run:
             threading.Thread(
                 target=self._take_over, args=(job,), name="take-over", daemon=True
             ).start()
 
     def close(self) -> None:
-        """Cancel the takeover, waiting for old replicas that are already stopping."""
+        """Cancel the replacement of old replicas, and wait for those that are already stopping."""
         with self._retiring:
             self._closed.set()
 

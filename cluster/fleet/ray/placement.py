@@ -91,10 +91,9 @@ def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequ
 def job_placements(
     job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None
 ) -> list[PlacementRequest]:
-    """Return the placement group requests for a job's shards, workers and replicas. `plan.replicas` must be
-    set.
+    """Return the Ray placement groups to request for a job's shards, workers and replicas.
 
-    `kept` is the result of replica_groups(). Those replicas need no new group.
+    `plan.replicas` must be set. Replicas in `kept`, the result of replica_groups(), need no new group.
     """
     rooms = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
     rooms.append(
@@ -231,7 +230,7 @@ def release(job: str, names: Sequence[str] | None = None) -> None:
 
 
 def wait_released(names: Sequence[str], clock: Clock) -> bool:
-    """Wait until these placement groups are removed. Return False on timeout."""
+    """Wait until Ray has removed the named placement groups. Return False on timeout."""
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while _names().intersection(names):
         if clock.monotonic_s() >= until_s:

@@ -158,7 +158,7 @@ class ActorWatcher:
             self._members = [one for one in self._members if one not in members]
 
     def miss(self, members: Sequence[WatchedActor]) -> None:
-        """Mark any of these actors that are not up as failed, rather than as still starting."""
+        """Mark each of these actors that is not running as failed, rather than as still starting."""
         with self._changed:
             for member in members:
                 if member.process is None and member.missed_s is None:
@@ -251,7 +251,10 @@ class ActorWatcher:
             self._changed.wait_for(lambda: self._closed, _ROUND_S)
 
     def _begin(self, member: WatchedActor, polled_s: float) -> None:
-        """Get or create the actor, then call stay() before hello(), so that one process receives both."""
+        """Get or create the Ray actor, and start the calls that detect its exit (stay) and its start (hello).
+
+        stay() is called before hello(), so that the same process receives both.
+        """
         try:
             member.handle = member.make()
             # In ps, Ray names a process after its latest call, and this call never returns.

@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Ancestry:
-    """The commits and files from which the rows of a rewritten file came.
+    """The commits (by index, oldest first) and the source files from which a rewritten file's rows came.
 
-    commits: The indexes of the commits, oldest first.
-    old, new: The source files whose rows were trained on, and those whose rows were not.
+    `old` lists the source files that were already trained on, and `new` lists the others.
     """
 
     commits: list[int] = field(default_factory=list)
@@ -88,9 +87,7 @@ class Rewrites:
         return ~np.isin(self._rows.hashes(file, is_updated), kept)
 
     def unfinished(self) -> Iterator[tuple[TableFile, int]]:
-        """Yield each replaced file that was only partly trained on, with the index of the commit that removed
-        it.
-        """
+        """Yield each replaced file that was only partly trained on, with its removal commit's index."""
         for index in self.history.indexes():
             for removed in self.history[index].removed:
                 position = self._position(removed.partition)
@@ -103,9 +100,9 @@ class Rewrites:
                     yield file, index
 
     def untraceable(self, name: str, *, has_lost_files: bool) -> set[str] | None:
-        """Return None if a file's already trained rows can be identified exactly, or else its trained source
-        files.
+        """Return the trained files that were rewritten into file `name`, if their rows cannot be traced.
 
+        Returns None if the file's already trained rows can be identified exactly.
         has_lost_files: Whether some files that were trained on are neither in the table's log nor in storage.
         """
         index = self.history.origin(name)
@@ -150,8 +147,9 @@ class Rewrites:
         return read == sum(one.records or -read for one in commit.added)
 
     def _source(self, file: TableFile, removed_at: int) -> bool | int:
-        """Return True if a removed file was trained on, or else the index of the commit that added it, or
-        False.
+        """Return True if a removed file was trained on, else the index of the commit that added it.
+
+        Returns False for an untrained file if that commit is unknown.
         """
         if self._is_trained(file, removed_at):
             return True
@@ -175,7 +173,7 @@ class Rewrites:
         return source if isinstance(source, bool) else self._uniform[source]
 
     def _classify(self, index: int) -> None:
-        """Record which commits added only already trained rows, or only new rows, using only the table's log."""
+        """Use the table's log to find commits whose added rows are either all trained on or all new."""
         if index in self._uniform:
             return
         for one in self._upstream(index, lambda other: other not in self._uniform):
@@ -200,9 +198,7 @@ class Rewrites:
         return all(self.exists(file) for one in commits for file in (*one.removed, *one.added))
 
     def _by_content(self, index: int) -> Mapping[str, Bool]:
-        """Return a mask of the already trained rows in each file that a commit added, by comparing row
-        hashes.
-        """
+        """Compare row hashes to mask the already trained rows in each file that a commit added."""
         commit = self.history[index]
         old, new = [], []
         for file in commit.removed:
@@ -220,9 +216,7 @@ class Rewrites:
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
     def _by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
-        """Return a mask of the already trained rows in each added file, using row counts and min/max
-        statistics.
-        """
+        """Use row counts and min/max values to mask the already trained rows in each added file."""
         commits = [self.history[one] for one in ancestry.commits]
         inserted = _total([one.inserted for one in commits])
         new_rows = _total([inserted, *(file.records for file in ancestry.new)])

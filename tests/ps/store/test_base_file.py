@@ -259,10 +259,10 @@ def test_damaged_and_misplaced_block_files_are_named() -> None:
     whole = files.files[name]
     for shard, at in ((1, block.cursor), (2, Cursor(5, 1)), (2, Cursor(4, 2))):
         files.files[block_name(shard, at)] = whole
-        with pytest.raises(CorruptFileError, match="holds the block of shard 2"):
+        with pytest.raises(CorruptFileError, match="holds an update of shard 2"):
             read_block(location, shard, at)
     write_block(location, replace(block, base=True))
-    with pytest.raises(CorruptFileError, match="holds the base"):
+    with pytest.raises(CorruptFileError, match="holds a full snapshot"):
         read_block(location, 2, block.cursor)
     for damaged in (
         whole[:-1],

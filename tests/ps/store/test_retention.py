@@ -364,7 +364,7 @@ def test_a_snapshot_is_made_once(location: Location) -> None:
     assert create_snapshot(catalog, "a", Cursor(2, 1), now_us=9) == made
     assert catalog.survey().pins == {"a": Cursor(2, 1)}
     assert made.manifest.worker == b"\0worker"
-    with pytest.raises(SpecError, match="for epoch 2; choose another name"):
+    with pytest.raises(SpecError, match="for checkpoint 2; choose another name"):
         create_snapshot(catalog, "a", Cursor(3, 1), now_us=5)
     with pytest.raises(NoCheckpointError, match="nearest is 3"):
         create_snapshot(catalog, "b", Cursor(9, 1), now_us=5)

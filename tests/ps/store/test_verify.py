@@ -143,7 +143,7 @@ def test_a_misnamed_block_is_named(store: Location) -> None:
         store.write(name, [store.read(other)])
         report = verify(store)
         assert [problem.name for problem in report.problems] == [name]
-        assert "holds the block of shard" in report.problems[0].fault
+        assert "holds an update of shard" in report.problems[0].fault
 
 
 def test_a_block_that_does_not_follow_is_a_fault_of_its_checkpoint(store: Location) -> None:
