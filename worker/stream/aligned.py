@@ -77,7 +77,10 @@ def aligned(
 def _released(
     buffer: _Buffer, windows: Windows, *, flush: bool
 ) -> Generator[MicroBatch | None, None, bool]:
-    """Yield the buffer's full batches (all records if `flush`) as their time windows are granted."""
+    """Yield the buffer's full batches (all records if `flush`) as the worker is granted their time windows.
+
+    Returns False if the worker is stopping.
+    """
     while buffer.has_batch or (flush and not buffer.is_empty):
         window = windows.window(*buffer.outlook())
         if window is None:
