@@ -75,7 +75,7 @@ def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
     ("changes", "said"),
     [
         ({"calibration": {"by": "devce", "values": [1]}}, "did you mean device"),
-        ({"calibration": {"by": "device"}}, "both by and values"),
+        ({"calibration": {"by": "device"}}, "both `by` and `values`"),
         ({"calibration": {"by": "device", "values": [1, "1.0"]}}, "has a value twice"),
         (
             {"calibration": {}, "label": {"column": "item_price", "loss": "squared"}},

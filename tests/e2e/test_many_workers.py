@@ -13,6 +13,7 @@ from trilith.cli.outcome import outcome
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job.errors import JobFileError
+from trilith.job.warmup import warm_up
 from trilith.worker.enrichment import EnrichingLearner
 
 COUNT = "user view count 1w"
@@ -39,6 +40,7 @@ def shared_user(lengths, paging):
 
 
 def trained(plan, on_batch):
+    warm_up(plan)  # a worker that compiles for longer than train.max_wait would be left behind
     with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=on_batch) as run:
         progress = run.run()
         return progress, outcome("job", progress, run.metrics, None), run.job.snapshot()

@@ -10,8 +10,8 @@ import numpy as np
 import trilith
 from trilith import Tls
 from trilith.cluster.admin.client import from_admin
-from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
+from trilith.worker.events_service.client import EventsClient
 
 # For servers on other machines.
 ENCRYPTED = Tls(ca=Path("ca.crt"))
@@ -52,32 +52,32 @@ def close_the_loop(serve: str, events: str, admin: str) -> int:
     lamp = {"item": "lamp", "price": 15.0, "category": "light"}
     chair = {"item": "chair", "price": 40.0, "category": "seat"}
     with trilith.Job(shop(serve, events, admin)).serve() as loop:
-        response = loop.predict({"user": 7}, [lamp, chair])
-        loop.feedback(response, item="lamp", action="click")
+        answer = loop.predict({"user": 7}, [lamp, chair])
+        loop.feedback(answer, item="lamp", action="click")
         learned = loop.wait_for(examples=2).examples
         with trilith.Client(serve, events=events) as client:
-            response = client.predict(
+            answer = client.predict(
                 {"user": 7},
                 [lamp, chair],
                 explore=trilith.Explore(trilith.Thompson(), places=1),
             )
-            low, high = response.interval(0.8)
-            assert (low < response.probabilities).all()
-            assert (response.probabilities < high).all()
-            assert response.slate is not None
-            assert len(response.slate.candidates) == len(response.slate.propensities) == 1
-            client.feedback(response, item="lamp", action="click")
+            low, high = answer.interval(0.8)
+            assert (low < answer.probabilities).all()
+            assert (answer.probabilities < high).all()
+            assert answer.slate is not None
+            assert len(answer.slate.candidates) == len(answer.slate.propensities) == 1
+            client.feedback(answer, item="lamp", action="click")
         with EventsClient(events) as sender:
             sender.append("clicks", {"user": 7, "item": "lamp", "clicked": 1})
             sender.flush()
         replicas = from_admin(admin)
-        with PredictClient(replicas, timeout_s=10.0, hedge_after_s=5.0) as requesting:
-            found = requesting.predict(context={"user": 7}, candidates=[lamp, chair])
+        with PredictClient(replicas, timeout_s=10.0, hedge_after_s=5.0) as asking:
+            found = asking.predict(context={"user": 7}, candidates=[lamp, chair])
             print(found.probabilities, found.unknown_fids)
             print(f"epoch {found.version.shards[0].epoch}, {found.staleness_s:.2f} s old")
-            packed = requesting.predict_packed({"user": 7}, {"item": ["lamp", "chair"]})
+            packed = asking.predict_packed({"user": 7}, {"item": ["lamp", "chair"]})
             assert packed.probabilities.shape == (2,)
-            explained = requesting.explain({"user": 7}, lamp)
+            explained = asking.explain({"user": 7}, lamp)
             assert {one.feature for one in explained.explanation.contributions} >= {"user", "item"}
         return learned
 
