@@ -22,8 +22,8 @@ from tests.processes import Forked, is_running
 from tests.ps.net.served import TOKEN
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
+from trilith.base.rpc.metadata import credentials
 from trilith.ps.grpc_errors import error_of
-from trilith.ps.net import connection
 from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class Caller:
                 call(
                     iter([request.body]),
                     timeout=DEADLINE_S,
-                    metadata=connection.credentials(TOKEN) if request.port == "data" else None,
+                    metadata=credentials(TOKEN) if request.port == "data" else None,
                     compression=grpc.Compression.Gzip if request.is_gzipped else None,
                 )
             )

@@ -172,7 +172,7 @@ def test_one_user_with_most_of_the_history_is_reported(tmp_path: Path) -> None:
 def test_a_job_learns_from_the_files_of_a_delta_table_that_count(tmp_path: Path) -> None:
     """What looks at the first records must not list the folder for itself."""
     write_deltalake = pytest.importorskip(
-        "deltalake", reason="needs trilith[delta]"
+        "deltalake", reason="needs the 'delta' extra"
     ).write_deltalake
     rows = range(60)
     table = pa.table(

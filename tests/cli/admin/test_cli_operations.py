@@ -91,7 +91,7 @@ def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
 def test_in_a_terminal_ctrl_c_asks_whether_to_cancel_it(
     waiting: tuple[WaitingJob, AdminServer], monkeypatch: pytest.MonkeyPatch, says: str
 ) -> None:
-    monkeypatch.setattr("trilith.cli.admin.long_operations.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.long_operations.is_interactive", lambda: True)
     job, server = waiting
     with interrupted(job):
         result = run(*RESHARD, server.address, says=says)
@@ -176,7 +176,7 @@ def test_expire_can_be_tried_first(
     found = json.loads(run("expire", "--dry-run", "--json", "-t", server.address).stdout)
     assert found == {"dry_run": True, "rows_expired": {"items": 0, "users": 12}}
     assert job.calls == [("expire", "dry")] * 2
-    monkeypatch.setattr("trilith.cli.admin.operations.is_attended", lambda: True)
+    monkeypatch.setattr("trilith.cli.admin.operations.is_interactive", lambda: True)
     monkeypatch.setattr("trilith.cli.admin.confirmation.is_interactive", lambda: True)
     job.calls.clear()
     assert run("expire", "-t", server.address, says="n\n").exit_code == 4

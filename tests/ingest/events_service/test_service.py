@@ -113,8 +113,8 @@ def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_
 
 TEXT = pa.array([b"\xff"]).view(pa.string())
 WRONG: dict[str, dict[str, Any]] = {
-    "too many records (1,000,001)": {"msgpack": b"\xdd" + (1_000_001).to_bytes(4, "big")},
-    "too many fields (20,000); the limit is 10,000": {
+    r"too many records \(1,000,001\)": {"msgpack": b"\xdd" + (1_000_001).to_bytes(4, "big")},
+    r"too many fields \(20,000\); the limit is 10,000": {
         "msgpack": msgpack.packb([{str(i): 1 for i in range(20_000)}])
     },
     "different fields, most of them missing": {
@@ -127,8 +127,8 @@ WRONG: dict[str, dict[str, Any]] = {
     "the records have no columns": {"json_lines": b"{}"},
     "msgpack: expected an array of maps": {"msgpack": b"\xc1"},
     r"msgpack: .*\$\[0\]": {"msgpack": msgpack.packb([{1: 2}])},
-    "field 'a' holds binary": {"msgpack": msgpack.packb([{"a": b"\xff"}])},
-    "field 'b' holds binary": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
+    "field 'a' is binary": {"msgpack": msgpack.packb([{"a": b"\xff"}])},
+    "field 'b' is binary": {"msgpack": msgpack.packb([{"b": b"x"}, {"b": 1}])},
     "arrow: not a complete Arrow IPC stream": {"arrow": b"hello"},
     "arrow: not a complete": {"arrow": arrow(numbered(0, 100))[:-300]},
     "arrow: .*UTF8": {"arrow": arrow(pa.record_batch({"a": TEXT}))},

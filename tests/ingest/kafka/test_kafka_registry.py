@@ -126,7 +126,7 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
     [
         (AWAY, r"(temporarily unavailable|does not respond)"),
         (FORBIDDEN, r"denies access .* source\.registry\.username"),
-        ((404, b"<h1>Not found</h1>"), r"answers HTTP 404; check source\.registry\.url"),
+        ((404, b"<h1>Not found</h1>"), r"returned HTTP 404; check source\.registry\.url"),
         ((200, b"<h1>Log in</h1>"), r"returned a response that is not from a schema registry"),
         ((200, {}), r"returned no schema text"),
     ],

@@ -14,7 +14,7 @@ import pytest
 from tests.conditions import until
 from tests.serving.server.test_http import USUAL, served
 from tests.serving.world import DEADLINE_S
-from trilith.base.rpc import http_connections, http_intake
+from trilith.base.rpc import http_connections, http_intake, http_server
 
 pytestmark = pytest.mark.system
 
@@ -132,7 +132,7 @@ def test_bodies_in_flight_have_no_more_than_so_many_bytes(monkeypatch) -> None:
 
 
 def test_connections_beyond_a_bound_end_the_oldest(monkeypatch) -> None:
-    monkeypatch.setattr(http_connections, "max_connections", lambda: 8)
+    monkeypatch.setattr(http_server, "max_connections", lambda: 8)
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     with served() as (server, web), connections(server, HEAD, 20) as found:
         assert web.ask("/v1/predict", USUAL).status == 200

@@ -133,7 +133,7 @@ def test_every_impression_is_learned_once(
             with time_limit(has_learned):
                 run.follow(has_learned, look, hold=True)
             assert "events is up again" in said
-            assert any(line.startswith("events hangs") for line in said)
+            assert any(line.startswith("events is hung") for line in said)
             new = start("serve", file, "--cluster", cluster.address, "--replace", "--plain")
             taken_over = reader.submit(new.wait_for, "the new replicas have taken over")
             while not taken_over.done():
