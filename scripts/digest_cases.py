@@ -218,6 +218,10 @@ def _example(tree: Tree, folder: Path, *, file: Path) -> End:
     """A job file as it is, except for its length and the place of its store."""
     text = file.read_text(encoding="utf-8")
     job = tree.write_job(folder / file.name, text)
+    for module in file.parent.glob(
+        "*.py"
+    ):  # an example may import a model from beside its job file
+        shutil.copy(module, folder)
     shutil.copytree(file.parent / "data", folder / "data")
     options = ["--digest", "--max-examples", str(EXAMPLE_POSITIONS)]
     if re.search(r"^store:", text, re.MULTILINE):
