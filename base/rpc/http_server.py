@@ -59,7 +59,7 @@ class HttpServer:
     def __init__(
         self, services: Sequence[HttpService], clock: Clock, tls: Tls | None = None
     ) -> None:
-        self.port = 0
+        self.port: int | None = None
         self._services = services
         self._clock = clock
         self._tls = tls

@@ -29,6 +29,8 @@ class WebServer(HttpServer):
     The constructor starts listening, and raises PortUnavailableError if it cannot.
     """
 
+    port: int
+
     def __init__(
         self,
         host: str,

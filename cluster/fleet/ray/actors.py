@@ -13,7 +13,7 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
-from trilith.cluster.fleet.ray.internals import begun_actors
+from trilith.cluster.fleet.ray.internals import begun_actors, quiet_class_loading
 from trilith.cluster.fleet.ray.names import (
     NAMESPACE,
     belongs_to,
@@ -86,7 +86,8 @@ def find_coordinator(job: str) -> ActorHandle | None:
 
 def find_actor(name: str) -> ActorHandle | None:
     try:
-        return ray.get_actor(name, namespace=NAMESPACE)
+        with quiet_class_loading():
+            return ray.get_actor(name, namespace=NAMESPACE)
     except ValueError:
         return None
 
@@ -103,10 +104,8 @@ def names_of(job: str) -> list[str]:
 
 def end(name: str) -> None:
     """Kill an actor permanently, if it exists."""
-    try:
-        ray.kill(ray.get_actor(name, namespace=NAMESPACE), no_restart=True)
-    except ValueError:
-        return
+    if (actor := find_actor(name)) is not None:
+        ray.kill(actor, no_restart=True)
 
 
 def end_hung(actor: ActorHandle, name: str) -> None:

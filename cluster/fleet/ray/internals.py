@@ -35,6 +35,20 @@ def _report(part: str, without: str) -> None:
     logger.warning("Ray %s has no %s: %s", version("ray"), part, without)
 
 
+@contextmanager
+def quiet_class_loading() -> Iterator[None]:
+    """Hide the traceback that Ray logs if it cannot unpickle the class of an actor from another release.
+
+    Ray then builds the handle from the method names, which is enough to call the actor.
+    """
+    loader = logging.getLogger("ray._private.function_manager")
+    loader.addFilter(hide := lambda record: "Failed to load actor class" not in record.getMessage())
+    try:
+        yield
+    finally:
+        loader.removeFilter(hide)
+
+
 def free_by_node() -> Mapping[str, Mapping[str, float]]:
     """Return each node's free resources by ID, or its total resources if Ray does not report them."""
     free = _part(

@@ -17,6 +17,8 @@ from tests.certificates import Authority
 from tests.conditions import until
 from tests.serving.world import CONTEXT, DEADLINE_S, NOW_US, TWO, block, make_world
 from tests.web import Web, number_formats
+from trilith.base.clock import SystemClock
+from trilith.base.rpc.http_server import HttpServer
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.serving.client import PredictClient
@@ -202,6 +204,11 @@ def test_the_declared_charset_of_a_body_is_used(both) -> None:
     body = '{"requestId": "Zoë", "candidates": [{"position": 1, "item_id": 1}]}'.encode("latin-1")
     response = both[0].ask("/v1/predict", body, Content_Type="text/plain; charset=ISO-8859-1")
     assert response.body["request_id"] == "Zoë"
+
+
+def test_a_server_has_no_port_until_it_listens() -> None:
+    """A replica that waits to take over must not advertise port 0."""
+    assert HttpServer((), SystemClock()).port is None
 
 
 def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:

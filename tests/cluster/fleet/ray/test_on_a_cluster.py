@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import re
 import shutil
@@ -108,6 +109,32 @@ class Faulty:
         import ray
 
         return ray.get_runtime_context().get_node_id()
+
+
+def test_an_actor_of_another_release_is_found_without_a_traceback(
+    cluster: Cluster, monkeypatch
+) -> None:
+    """Ray pickles methods by name, and this release may have renamed one."""
+    with connected(cluster.address):
+        from trilith.cluster.fleet.ray.actors import NAMESPACE, end, find_actor
+
+        code = (
+            "import ray, sys\nray.init(sys.argv[1], namespace=sys.argv[2])\n"
+            "class Gone:\n    def __reduce__(self): return getattr, (int, 'renamed')\n"
+            "class Old:\n    method = Gone()\n    def phase(self): pass\n"
+            "ray.remote(resources={'never': 1})(Old).options(name='old', lifetime='detached').remote()\n"
+            "ray.get_actor('old')"
+        )
+        subprocess.run(
+            [sys.executable, "-c", code, cluster.address, NAMESPACE], check=True, timeout=120
+        )
+        logged = []
+        monkeypatch.setattr(
+            logging.getLogger("ray._private.function_manager"), "callHandlers", logged.append
+        )
+        assert hasattr(find_actor("old"), "phase")
+        end("old")
+        assert logged == []
 
 
 def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> None:
