@@ -16,10 +16,8 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, NoReturn
 
 import grpc
-from aiohttp import HttpVersion11
-from aiohttp.http import HttpProcessingError
-from aiohttp.web import RequestPayloadError
 
+from trilith.base.rpc import web
 from trilith.base.rpc.backlog import Backlog
 from trilith.base.rpc.http_calls import HttpError, decoding
 from trilith.base.rpc.json_bodies import as_utf8
@@ -154,7 +152,11 @@ class HttpIntake:
         parts: list[bytes] = []
         try:
             asks_first = request.headers.get("Expect", "").lower() == "100-continue"
-            if asks_first and request.version == HttpVersion11 and request.transport is not None:
+            if (
+                asks_first
+                and request.version == web.HttpVersion11
+                and request.transport is not None
+            ):
                 request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             while part := await request.content.readany():
                 parts.append(part)
@@ -168,7 +170,7 @@ class HttpIntake:
                         "a moment"
                     )
                     self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
-        except (OSError, HttpProcessingError, RequestPayloadError) as error:
+        except (OSError, web.HttpProcessingError, web.RequestPayloadError) as error:
             why = f"the request body was cut off after {call.size} bytes: {error}"
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why))
         call.body = b"".join(parts)

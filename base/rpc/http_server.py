@@ -8,14 +8,15 @@ import math
 import threading
 import uuid
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from http import HTTPStatus
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 import msgspec
-from aiohttp import web
 
 from trilith.base.errors import SpecError
+from trilith.base.rpc import web
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.http_calls import IDLE_S, Failure, Fault, HttpError
 from trilith.base.rpc.http_connections import Certificates, HttpConnections
@@ -60,6 +61,8 @@ class HttpServer:
         self, services: Sequence[HttpService], clock: Clock, tls: Tls | None = None
     ) -> None:
         self.port: int | None = None
+        if services:
+            import_module("aiohttp.web")  # no API request should wait for it
         self._services = services
         self._clock = clock
         self._tls = tls
@@ -124,15 +127,26 @@ class HttpServer:
         certificates: Certificates | None,
         grace_s: asyncio.Future[float],
     ) -> None:
-        server = web.Server(
-            self._handle,
-            logger=_UNHEARD,
-            access_log=None,
-            auto_decompress=False,
-            keepalive_timeout=self._idle_s,
-        )
+        @cache
+        def server() -> web.Server:
+            return web.Server(
+                self._handle,
+                logger=_UNHEARD,
+                access_log=None,
+                auto_decompress=False,
+                keepalive_timeout=self._idle_s,
+            )
+
+        def protocol() -> asyncio.Protocol:
+            return server()()
+
         self._connections = HttpConnections(
-            sockets, server, certificates, self._clock, self._idle_s, self._max_connections
+            sockets,
+            protocol,
+            certificates,
+            self._clock,
+            self._idle_s,
+            self._max_connections,
         )
         self._has_finished = await self._connections.close(await grace_s)
 

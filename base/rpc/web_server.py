@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from aiohttp import web
 from prometheus_client.exposition import choose_encoder
 
 from trilith.base.clock import SystemClock
+from trilith.base.rpc import web
 from trilith.base.rpc.http_server import HttpServer
 
 if TYPE_CHECKING:

@@ -7,8 +7,7 @@ from http import HTTPStatus
 from importlib.resources import files
 from typing import TYPE_CHECKING
 
-from aiohttp import web
-
+from trilith.base.rpc import web
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.base.rpc.web_server import metrics_response
 

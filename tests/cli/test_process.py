@@ -168,3 +168,14 @@ def test_help_imports_nothing_heavy() -> None:
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
     )
     assert done.stdout.strip() == "[]"
+
+
+def test_a_page_that_nobody_requests_imports_no_http_library() -> None:
+    program = (
+        "import sys, trilith.cluster.status_page.server; from trilith.base.rpc.web_server import WebServer; "
+        "WebServer('127.0.0.1', 0, print).close(); print('aiohttp' in sys.modules)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    assert done.stdout.strip() == "False"
