@@ -65,7 +65,7 @@ DAILY = 1
 
 
 class MidnightBase:
-    """What a model knew at the last midnight: it learns at no other time. See trilith.model.tiers.FrozenBases."""
+    """A base model that is updated only at midnight. See trilith.model.tiers.FrozenBases."""
 
     def __init__(self, model: OnlineModel) -> None:
         self.number, self.model = 1, model

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 class TransferDifferences:
     """The parts of a stored model that a warm start cannot copy unchanged, with the reasons.
 
-    left_out: Parts that the job does not have. afresh: Parts of the job that are reset.
+    left_out: Stored parts that the job does not have. afresh: Parts that the job resets, with the reasons.
     new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
     changed: Messages about slots whose rows are copied although their TTL or admission differs.
     """

@@ -283,7 +283,7 @@ class Table:
         self._sealing.prepare()
 
     def seal(self) -> TableDelta:
-        """Return the rows changed since the last model update, and start tracking changes anew.
+        """Return the rows changed since the last model update, and reset the change tracking.
 
         Raises SealInProgressError if begin_seal() has already started a model update.
         """

@@ -32,7 +32,7 @@ ticks = st.one_of(st.integers(1, 60), st.integers(1, 8_000), st.integers(2**30, 
 
 @st.composite
 def histories(draw: st.DrawFn, parts: int) -> tuple[WindowedCounters, list[list[Event]]]:
-    """What happened to an id, by who counted it."""
+    """Draw a counter rule and the events to count for one ID."""
     counter = draw(counters)
     outcomes = st.tuples(*[st.booleans()] * (counter.outcomes - 1))
     items = st.sampled_from([1, 2, 1 << 24, (1 << 48) - 1])

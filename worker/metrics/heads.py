@@ -79,14 +79,14 @@ class HeadMetrics(ProgressiveMetrics):
         return {**super().to_dict(), "others": others}
 
     def _restore(self, state: Mapping[str, Any]) -> list[str]:
-        afresh = super()._restore(state)
+        resets = super()._restore(state)
         states = state.get("others", {})
         for name, metrics in self.others.items():
             if name in states:
-                afresh += [f"{name}: {what}" for what in metrics.restore(states[name])]
+                resets += [f"{name}: {what}" for what in metrics.restore(states[name])]
             else:
-                afresh.append(f"metrics of {name} (a new label)")
-        return afresh
+                resets.append(f"metrics of {name} (a new label)")
+        return resets
 
 
 def metrics_by_label(metrics: ProgressiveMetrics) -> dict[str, ProgressiveMetrics]:

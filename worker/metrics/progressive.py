@@ -278,9 +278,9 @@ class ProgressiveMetrics:
     def from_dict(cls, state: Mapping[str, Any], spec: MetricsSpec | None = None) -> Self:
         """Create metrics from to_dict() output. Raises MetricsError if it is corrupt or its settings differ."""
         metrics = cls(spec)
-        afresh = metrics.restore(state)
-        if afresh:
-            raise MetricsError(f"cannot restore metrics with a different spec: {'; '.join(afresh)}")
+        resets = metrics.restore(state)
+        if resets:
+            raise MetricsError(f"cannot restore metrics with a different spec: {'; '.join(resets)}")
         return metrics
 
     def restore(self, state: Mapping[str, Any]) -> list[str]:
@@ -314,31 +314,31 @@ class ProgressiveMetrics:
 
         if bool(old.get("of_numbers")) != self.spec.of_numbers:
             return ["all metrics (the loss function changed)"]
-        afresh: list[str] = []
+        resets: list[str] = []
         self.invalid = int(state["invalid"])
         if difference := changed("total_bins"):
-            afresh.append(f"metrics in total ({difference})")
+            resets.append(f"metrics in total ({difference})")
         else:
             self._total.load(state["total"])
         if self._windows is not None:
             if difference := changed("window_s", "lateness_s", "window_bins"):
-                afresh.append(f"metrics by window ({difference})")
+                resets.append(f"metrics by window ({difference})")
             else:
                 self._windows.load(state["windows"])
         difference = changed("group_capacity", "group_bins")
         for name, group in self._groups.items():
             if name not in state["groups"]:
-                afresh.append(f"metrics by {name} (new in group_by)")
+                resets.append(f"metrics by {name} (new in group_by)")
             elif difference:
-                afresh.append(f"metrics by {name} ({difference})")
+                resets.append(f"metrics by {name} ({difference})")
             else:
                 group.load(state["groups"][name])
         if self._ranking is not None:
             # States of older releases have no ranking metrics.
             if state.get("ranking") is None:
-                afresh.append("metrics by impression (new)")
+                resets.append("metrics by impression (new)")
             elif difference := changed("impression_column", "ndcg_at", "window_s", "lateness_s"):
-                afresh.append(f"metrics by impression ({difference})")
+                resets.append(f"metrics by impression ({difference})")
             else:
                 self._ranking.load(state["ranking"], others=old.get("shown") == self.spec.shown)
         # States of older releases have no click counts. Start them from zero without a message.
@@ -347,10 +347,10 @@ class ProgressiveMetrics:
             self._popularity.load(state["popularity"])
         if self._freshness is not None and state.get("freshness") is not None:
             if difference := changed("frozen_s", "window_s", "lateness_s"):
-                afresh.append(f"metrics of the frozen model ({difference})")
+                resets.append(f"metrics of the frozen model ({difference})")
             else:
                 self._freshness.load(state["freshness"])
-        return afresh
+        return resets
 
 
 def popularity_state(state: Mapping[str, Any]) -> dict[str, Any]:
