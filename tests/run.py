@@ -15,7 +15,8 @@ BUDGET_S = {"unit": 300, "system": 780}
 PYTEST = (sys.executable, "-m", "pytest", "--durations=10")
 BY_FILE = ("--dist=loadfile", "--no-loadscope-reorder")
 RAY_DATA = "tests/ingest/sources/test_ray_data.py"
-# Ray Data needs pandas. It is installed apart, because pyarrow imports it if it can, which costs each process half a second.
+# These tests need pandas, scikit-learn or River, which the Makefile installs apart so that other processes start faster.
+WITH_PANDAS = (RAY_DATA, "tests/api/with_pandas")
 PANDAS = Path(sys.prefix) / "pandas"
 SYSTEM = "system and not quick"
 
@@ -39,7 +40,7 @@ def run_system() -> bool:
         output.seek(0)
         print(output.read(), end="", flush=True)
     with_pandas = {**os.environ, "PYTHONPATH": str(PANDAS)}
-    codes.append(subprocess.call([*PYTEST, RAY_DATA], cwd=ROOT, env=with_pandas))
+    codes.append(subprocess.call([*PYTEST, *WITH_PANDAS], cwd=ROOT, env=with_pandas))
     return not any(codes)
 
 
