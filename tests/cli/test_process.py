@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from typing import TYPE_CHECKING
 
 import pytest
@@ -17,6 +16,8 @@ from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import ROOT, Process, start
 from trilith.ingest.events_service.client import EventsClient
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -112,32 +113,44 @@ def test_an_interrupted_training_says_how_far_it_came(start: type[Process], tmp_
 
 @pytest.mark.quick
 def test_a_killed_training_goes_on_where_its_store_is(start: type[Process], tmp_path: Path) -> None:
-    """Killed twice, then let run: the same digest as without a store."""
+    """Killed twice in an endless stream, then run to a later offset: the same digest as without a store."""
 
-    def digest(out: str) -> str:
+    def digest(process: Process) -> str:
+        code, out, err = process.end()
+        assert code == 0, err
         found = re.search(r"digest\W+([0-9a-f]{32})", out)
         assert found is not None, out
         return found[1]
 
-    source = {"format": "synthetic", "records": 300_000}
-    plain = write_job(tmp_path, source=source)
-    whole = digest(start("train", plain, "--plain", "--digest").end()[1])
-    store = {"url": "store", "checkpoint_every": "50ms"}
-    job = write_job(tmp_path, source=source, store=store)
-    for attempt in range(2):
-        process = start("train", job, "--plain", "--digest")
-        if attempt:
-            process.wait_for(r"resumed at epoch \d+")
-        checkpoints = len([*tmp_path.glob("store/commits/*.commit")])
-        while len([*tmp_path.glob("store/commits/*.commit")]) < checkpoints + 4:
-            assert process.is_running
-            threading.Event().wait(0.005)
-        process.end(signal.SIGKILL)
-    process = start("train", job, "--plain", "--digest")
-    process.wait_for(r"resumed at epoch \d+, [\d,]+ examples, from .*store")
-    code, out, err = process.end()
-    assert code == 0, err
-    assert digest(out) == whole
+    def saved() -> int:
+        newest = catalog.newest_intact() if (tmp_path / "store").exists() else None
+        return 0 if newest is None else sum(newest.positions.values())
+
+    def kill_after_checkpoints(process: Process) -> None:
+        offsets = {saved()}
+
+        def has_saved_enough() -> bool:
+            assert process.is_running, process.end()
+            offsets.add(saved())
+            return len(offsets) > 4
+
+        until(has_saved_enough, "four checkpoints, each with more examples")
+        assert process.end(signal.SIGKILL)[0] == -signal.SIGKILL
+
+    def resumed(*arguments: object) -> Process:
+        examples = saved()
+        process = start("train", job, "--plain", *arguments)
+        process.wait_for(rf"resumed at epoch \d+, {examples:,} examples, from .*store")
+        return process
+
+    job = write_job(tmp_path, source=_ENDLESS, store={"url": "store", "checkpoint_every": "50ms"})
+    catalog = CheckpointCatalog(open_location(str(tmp_path / "store")))
+    kill_after_checkpoints(start("train", job, "--plain"))
+    kill_after_checkpoints(resumed())
+    to_the_end = ("--digest", "--max-examples", saved() + 20_000)
+    interrupted = digest(resumed(*to_the_end))
+    plain = write_job(tmp_path, source=_ENDLESS)
+    assert interrupted == digest(start("train", plain, "--plain", *to_the_end))
 
 
 @pytest.mark.parametrize("key", ["serve.listen", "serve.metrics", "admin.listen", "events.listen"])

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.faults import trainee
+from tests.faults.marks import marks_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,10 +46,15 @@ def train_whole(job: Path, operation: str | None = None) -> dict[str, Any]:
 def train_and_kill(
     job: Path, rng: np.random.Generator, longest_life_s: float, most_kills: int
 ) -> Ended:
-    """Cut lives short at random instants up to longest_life_s, then let one live."""
+    """Cut lives short at random instants up to longest_life_s, then let one live.
+
+    The first life dies in its third checkpoint, because a fast machine may finish before any random instant.
+    """
     outcome_file = job.with_suffix(".outcome")
     outcome_file.unlink(missing_ok=True)
-    kills = 0
+    commit = marks_in("cluster/coordinator/checkpoints.py")[0]
+    assert train_and_crash(job, commit, 3), "the run ended before its third checkpoint"
+    kills = 1
     while kills < most_kills:
         process = _begin(job, outcome_file)
         process.join(rng.uniform(0.0, longest_life_s))

@@ -72,10 +72,10 @@ def test_each_setting_has_the_metrics_that_it_has_alone(tmp_path: Path, models: 
         assert one["compared"]["loss"] == pytest.approx(one["alone"]["log_loss"], abs=1e-12)
 
 
-def settings(tmp_path: Path, *dims: int) -> list[TrialConfig]:
+def settings(tmp_path: Path, *dims: int, records: int = 70_000) -> list[TrialConfig]:
     job = write_job(
         tmp_path,
-        source={"format": "synthetic", "records": 70_000},
+        source={"format": "synthetic", "records": records},
         tables={"default": {"optimizer": {"kind": "ftrl", "alpha": 0.1}}},
         train={"grain": "example", "batch_size": 1_024},
     )
@@ -105,7 +105,7 @@ def test_one_that_learns_nothing_is_stopped_at_the_same_record_each_time(tmp_pat
 def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
     stop = threading.Event()
     found = compare(
-        settings(tmp_path, 0, 0),
+        settings(tmp_path, 0, 0, records=500_000_000),
         SystemClock(),
         stop,
         keep_all=True,
