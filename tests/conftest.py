@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 __all__ = ["cluster", "shared_folder"]
 
+# These tests need libraries that are installed apart. They run only if their folder is named, as tests/run.py does.
+collect_ignore = ["api/with_pandas"]
+
 # A property test depends neither on how fast the machine is nor on luck: its examples are the same in every
 # run. `make faults` draws others each time, and all of them; other runs have a sixth.
 ALL = "TRILITH_FAULTS" in os.environ
