@@ -43,6 +43,7 @@ NAMES = (
     "sizing",
     "compare",
     "pytorch",
+    "torch_embedding",
     "recommend",
 )
 DEADLINE_S = 300.0

@@ -114,6 +114,10 @@ def stage(folder: Path) -> None:
         f"::: {getattr(trilith, name).__module__}.{name}\n    options:\n      heading: trilith.{name}\n\n"
         for name in trilith.__all__
     )
+    entries += "".join(
+        f"::: trilith.torch.modules.{name}\n    options:\n      heading: trilith.torch.{name}\n\n"
+        for name in ("Embedding", "EmbeddingBag")
+    )
     intro = "# Python API\n\nThis page lists the public names of `trilith`. The [tutorial](../tutorials/python.md) has examples.\n\n"
     (folder / API).write_text(intro + entries, "utf-8")
     (folder / "site.css").write_text(_STYLE, "utf-8")

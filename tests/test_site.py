@@ -67,7 +67,9 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
 
 def test_the_reference_has_all_that_the_package_offers(site: Path) -> None:
     text = (site / "docs/reference/api.html").read_text("utf-8")
-    assert re.findall(r"<h2 [^>]*>\s*trilith\.(\w+)", text) == trilith.__all__
+    names = [*trilith.__all__, "torch.Embedding", "torch.EmbeddingBag"]
+    assert re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text) == names
+    assert "EmbeddingBag.set_time" in text
     assert "Job.serve" in text
 
 

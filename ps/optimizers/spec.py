@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
 # Outside these bounds, a float32 step can overflow on a valid gradient (1e15) or underflow to zero.
-_SMALLEST_RATE = 1e-9
+SMALLEST_RATE = 1e-9
 _LARGEST_RATE = 1e6
 # The smallest denominator allowed in a step, for when all squared gradients have underflowed.
 SMALLEST_DENOMINATOR = 1e-10
@@ -80,9 +80,9 @@ def packed(*values: float) -> F32:
 
 def check_rate(owner: str, key: str, rate: float) -> None:
     """Raise SpecError if a learning rate is outside the range that float32 steps can use."""
-    if not _SMALLEST_RATE <= rate <= _LARGEST_RATE:
+    if not SMALLEST_RATE <= rate <= _LARGEST_RATE:
         raise SpecError(
-            f"{owner}: {key} is {rate!r}; set it between {_SMALLEST_RATE:g} and {_LARGEST_RATE:g}"
+            f"{owner}: {key} is {rate!r}; set it between {SMALLEST_RATE:g} and {_LARGEST_RATE:g}"
         )
 
 

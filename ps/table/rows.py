@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -13,7 +13,9 @@ from trilith.ps.table.memory import commit
 from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U64, Bool, Int
+    import numpy.typing as npt
+
+    from trilith.base.arrays import F32, I64, U64, Bool, Int
     from trilith.ps.kernels.policy import SlotPolicies
     from trilith.ps.table.spec import TableSpec
 
@@ -32,6 +34,15 @@ class Row:
     last_seen_s: int
     weights: F32
     state: F32
+
+
+class RowsImage(NamedTuple):
+    """The parts of a table's memory that are in use, without the address space reserved for growth."""
+
+    counters: I64
+    parts: list[npt.NDArray[Any]]
+    removed: U64
+    epoch: np.uint32
 
 
 class TableRows:
@@ -69,6 +80,30 @@ class TableRows:
 
     def __len__(self) -> int:
         return int(self.arrays.counters[index.LIVE])
+
+    def image(self) -> RowsImage:
+        """Return views of the memory in use. No model update may be in progress."""
+        return RowsImage(self.arrays.counters, self._parts(), self.removed_fids(), self.epoch)
+
+    def restore(self, image: RowsImage) -> None:
+        """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
+        self.arrays.counters[:] = image.counters
+        for part, saved in zip(self._parts(), image.parts, strict=True):
+            part[:] = saved
+        self.room_for_removals(0)[: image.removed.size] = image.removed
+        self.epoch = image.epoch
+
+    def _parts(self) -> list[npt.NDArray[Any]]:
+        arrays, counters = self.arrays, self.arrays.counters
+        return [
+            arrays.meta[: self.used * self.layout.stride],
+            arrays.rows[: counters[index.N_LINES] * index.ROWS_PER_LINE],
+            arrays.rows[counters[index.STASH_AT] :][: counters[index.STASHED]],
+            arrays.touched[: -(-self.used // 64)],
+            self.policies.admit_cells,
+            self.policies.admit_clock,
+            self.policies.admit_changed,
+        ]
 
     @property
     def used(self) -> int:

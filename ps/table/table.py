@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import TYPE_CHECKING
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.block.block import TableCounter
 from trilith.ps.kernels import index, pull, push
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
+    from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
@@ -39,6 +41,12 @@ _COUNTERS = {
 }
 
 
+def _can_step_side_by_side(spec: TableSpec, hyper: F32) -> bool:
+    """Return whether a table qualifies for the fast path of ps.kernels.logistic. Examples must qualify too."""
+    settings = hyper.reshape(-1, HYPER_WIDTH)
+    return isinstance(spec.rule, FtrlProximal) and bool((settings == settings[0]).all())
+
+
 class Table:
     """An embedding table that maps each feature ID (fid) to its own row. Concurrent use needs a lock.
 
@@ -46,10 +54,14 @@ class Table:
     feature's TTL, and is then treated as missing even before its memory is freed.
 
     seed: Seeds the initial values and the random admission of new IDs. with_state: Keep optimizer state.
+    one_feature: Treat all 64 bits of a fid as the ID, and apply the policy of slot 0 to every ID.
     """
 
-    def __init__(self, spec: TableSpec, *, seed: int = 0, with_state: bool = True) -> None:
+    def __init__(
+        self, spec: TableSpec, *, seed: int = 0, with_state: bool = True, one_feature: bool = False
+    ) -> None:
         self.spec = spec
+        self._options = {"seed": seed, "with_state": with_state, "one_feature": one_feature}
         self.admission = AdmissionFilter(
             {policy.slot: policy.admission for policy in spec.slots},
             seed=seed,
@@ -57,13 +69,34 @@ class Table:
             window_s=spec.admission_window_s,
         )
         policies = slot_policies(spec, seed, self.admission)
-        settings = policies.hyper.reshape(-1, HYPER_WIDTH)
-        # The table's conditions for the fast path of ps.kernels.logistic. The examples must qualify too.
-        self._can_step_side_by_side = isinstance(spec.rule, FtrlProximal) and bool(
-            (settings == settings[0]).all()
-        )
+        if one_feature:
+            for by_slot in (policies.slot_policy, policies.admit_slot_policy):
+                by_slot[:] = by_slot[0]
+        self._can_step_side_by_side = _can_step_side_by_side(spec, policies.hyper)
         self._rows = TableRows(spec, policies, with_state=with_state)
         self._sealing = Sealing(self._rows)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the memory in use, for pickle and copy. Raises SealInProgressError during a model update."""
+        self._sealing.reject_while_sealing()
+        return {"spec": self.spec, "options": self._options, "rows": self._rows.image()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Table.__init__(self, state["spec"], **state["options"])
+        self._rows.restore(state["rows"])
+
+    def set_optimizer(self, optimizer: Optimizer) -> None:
+        """Change the hyperparameters of later steps. Raises SpecError for another kind of optimizer."""
+        if optimizer.kind != self.spec.optimizer.kind:
+            raise SpecError(
+                f"table {self.spec.name!r} holds the state of {self.spec.optimizer.name}; create a new "
+                f"table to use {optimizer.name}"
+            )
+        spec = replace(self.spec, rule=optimizer)
+        hyper = slot_policies(spec, 0, self.admission).hyper
+        self._rows.policies.hyper[:] = hyper
+        self.spec = self._rows.spec = spec
+        self._can_step_side_by_side = _can_step_side_by_side(spec, hyper)
 
     def __len__(self) -> int:
         """Return the number of rows in memory, including expired rows that are not yet freed."""
@@ -249,6 +282,10 @@ class Table:
     def removed_fids(self) -> U64:
         """Return the feature IDs removed in the current sync epoch. Some may have been readmitted since."""
         return self._rows.removed_fids()
+
+    def drain_removals(self) -> U64:
+        """Return removed_fids() and clear that list. Use this only if the table publishes no model updates."""
+        return self._rows.drain_removals()
 
     def inspect(self, fid: int) -> Row | None:
         """Return a copy of a feature ID's row, or None if it is missing or expired."""

@@ -81,6 +81,9 @@ class RowMemory:
             octets=rows,
         )
 
+    def __getstate__(self) -> object:
+        raise TypeError("RowMemory is mostly reserved address space; copy its TableStore instead")
+
     def __del__(self) -> None:
         """Close the file. Other processes keep their mappings."""
         if self.fd is not None:

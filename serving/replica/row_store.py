@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -151,6 +151,28 @@ class RowReader:
         self._arrays = memory.arrays
         self._form = table.form
         self._arguments = reading.table_arguments(self._arrays, self._form, table.rules())
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the memory in use, for pickle and copy. The writer must not change rows meanwhile."""
+        return {"table": self.table, "header": self._arrays.header, "parts": self._parts()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore the rows into private memory, even if the original was shared."""
+        table = state["table"]
+        RowReader.__init__(self, table, RowMemory.private(table.capacity_rows, table.form.stride))
+        self._arrays.header[:] = state["header"]
+        for part, saved in zip(self._parts(), state["parts"], strict=True):
+            part[:] = saved
+
+    def _parts(self) -> list[U64 | U32]:
+        """Return views of the index buffer and the rows that are in use."""
+        header, entries = self._arrays.header, self._arrays.entries
+        word = int(header[layout.INDEX])
+        begin = (word >> layout.LINES_BITS & 1) * (entries.size // 2)
+        return [
+            entries[begin : begin + (word & layout.LINES_MASK) * layout.PLACES],
+            self._arrays.words[: int(header[layout.NEXT_SLOT]) * self._form.stride],
+        ]
 
     @property
     def width(self) -> int:

@@ -1,0 +1,352 @@
+"""The Embedding and EmbeddingBag modules."""
+
+from __future__ import annotations
+
+import math
+import operator
+from typing import TYPE_CHECKING, Any, Literal, Never, Self
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional
+
+from trilith.base.errors import PsError, SpecError
+from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
+from trilith.torch.gradients import Accumulator
+from trilith.torch.ids import common_type, parse_ids
+from trilith.torch.optimizers import named_optimizer
+from trilith.torch.storage import STATE_KEYS, Settings, Storage
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    import numpy.typing as npt
+
+    from trilith.base.arrays import Bool
+    from trilith.torch.ids import Ids
+
+
+class _TableModule(nn.Module):
+    """The table, settings and state that Embedding and EmbeddingBag share."""
+
+    def __init__(
+        self,
+        embedding_dim: int,
+        *no_size: Never,
+        padding_idx: int | str | None = None,
+        optimizer: str | Mapping[str, Any] | None = None,
+        lr: float | None = None,
+        init_std: float = 0.01,
+        min_count: int = 1,
+        filter_size: int = DEFAULT_REMEMBERED_FIDS,
+        ttl_steps: int | None = None,
+        ttl_s: int | None = None,
+        capacity_rows: int | None = None,
+        seed: int | None = None,
+        device: torch.device | str | None = None,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__()
+        if no_size:
+            raise TypeError(
+                f"{type(self).__name__} grows as needed, so it takes no num_embeddings; pass only "
+                "embedding_dim, and the other options by keyword"
+            )
+        if ttl_steps is not None and ttl_s is not None:
+            raise SpecError("ttl_steps and ttl_s are both set; set only one of them")
+        if seed is None:
+            seed = int(torch.randint(1 << 62, (), device="cpu"))
+        settings = Settings(
+            embedding_dim=_positive("embedding_dim", embedding_dim),
+            init_std=float(init_std),
+            seed=operator.index(seed),
+            min_count=_positive("min_count", min_count),
+            filter_size=_positive("filter_size", filter_size),
+            ttl_steps=None if ttl_steps is None else _positive("ttl_steps", ttl_steps),
+            ttl_s=None if ttl_s is None else _positive("ttl_s", ttl_s),
+            capacity_rows=None
+            if capacity_rows is None
+            else _positive("capacity_rows", capacity_rows),
+        )
+        self._padding_idx = padding_idx
+        self._padding = parse_ids([] if padding_idx is None else padding_idx)
+        if padding_idx is not None and self._padding.shape:
+            raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
+        named, own_lr = (None, None) if optimizer is None else named_optimizer(optimizer)
+        self._storage = Storage(settings, named, own_lr, self._padding.id_type)
+        self._accumulator = Accumulator(self._storage)
+        if lr is not None:
+            self.lr = lr
+        # The parameter through which optimizers find the table. It also holds the output's dtype and device.
+        self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
+
+    @property
+    def embedding_dim(self) -> int:
+        """The size of each embedding."""
+        return self._storage.settings.embedding_dim
+
+    @property
+    def padding_idx(self) -> int | str | None:
+        """The ID that reads as zeros and is never trained, or None."""
+        return self._padding_idx
+
+    @property
+    def lr(self) -> float | None:
+        """The fixed learning rate, or None to use that of the PyTorch optimizer. You can assign to it."""
+        return self._storage.lr
+
+    @lr.setter
+    def lr(self, lr: float | None) -> None:
+        if lr is not None and not 0.0 <= lr < math.inf:
+            raise SpecError(f"lr is {lr!r}; set it to 0 or more, or to None")
+        self._storage.lr = None if lr is None else float(lr)
+
+    def __len__(self) -> int:
+        """Return the number of IDs that have an unexpired embedding."""
+        return len(self._storage)
+
+    def __bool__(self) -> bool:
+        """Return True even without IDs, as other modules do."""
+        return True
+
+    def __contains__(self, one_id: int | str) -> bool:
+        """Return whether an ID has an unexpired embedding."""
+        return bool(self._storage.table.contains(self._parse(one_id).keys).item())
+
+    def set_time(self, now_s: float) -> None:
+        """Set the event time in seconds that `ttl_s` refers to. Call it before the batch's forward pass.
+
+        The time never moves backward, so earlier times are ignored.
+        """
+        self._storage.set_time(float(now_s))
+
+    def export(self) -> tuple[npt.NDArray[Any], torch.Tensor]:
+        """Return all IDs as a sorted NumPy array, and a copy of their embeddings as a float32 CPU tensor."""
+        self._accumulator.warn_if_never_stepped()
+        ids, weights = self._storage.export()
+        return ids, torch.from_numpy(weights)
+
+    def assign(self, ids: Any, weights: Any) -> None:
+        """Set the embeddings of some IDs, for example to pretrained vectors, and reset their optimizer state.
+
+        The IDs bypass `min_count`. The padding ID is skipped.
+        """
+        parsed = self._parse(ids)
+        values = torch.as_tensor(weights).to("cpu", torch.float32).numpy(force=True)
+        shape = (*parsed.shape, self.embedding_dim)
+        if values.shape != shape:
+            raise ValueError(f"weights must have shape {shape}, not {values.shape}")
+        if not np.isfinite(values).all():
+            raise ValueError("weights must be finite, but contain NaN or infinity")
+        values = values.reshape(-1, self.embedding_dim)
+        if (kept := self._without_padding(parsed)) is not None:
+            parsed, values = parsed._replace(keys=parsed.keys[kept]), values[kept]
+        self._storage.assign(parsed, values)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the training mode. In eval() mode, lookups never create or change an embedding."""
+        if not mode:
+            self._accumulator.warn_if_never_stepped()
+        return super().train(mode)
+
+    def extra_repr(self) -> str:
+        storage = self._storage
+        shown = {
+            "padding_idx": self.padding_idx,
+            "optimizer": None if storage.optimizer is None else storage.optimizer.name,
+            "lr": self.lr,
+            "min_count": storage.settings.min_count if storage.settings.min_count > 1 else None,
+            "ttl_steps": storage.settings.ttl_steps,
+            "ttl_s": storage.settings.ttl_s,
+            "ids": len(self),
+        }
+        options = (f"{key}={value!r}" for key, value in shown.items() if value is not None)
+        return ", ".join([str(self.embedding_dim), *options])
+
+    def _parse(self, ids: Any) -> Ids:
+        if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
+            raise RuntimeError(
+                "a trace would record these embeddings as constants; trace only the layers after them"
+            )
+        parsed = parse_ids(ids)
+        known = common_type(self._storage.id_type, self._padding.id_type)
+        return parsed._replace(id_type=common_type(known, parsed.id_type))
+
+    def _without_padding(self, ids: Ids) -> Bool | None:
+        """Return a mask of the IDs that are not padding, or None if there is no padding among them."""
+        if self._padding_idx is None:
+            return None
+        kept: Bool = ids.keys != self._padding.keys[0]
+        return None if kept.all() else kept
+
+    def _look_up(self, ids: Ids, kept: Bool | None, shape: tuple[int, ...]) -> torch.Tensor:
+        """Return the embeddings of the IDs, with shape (*shape, embedding_dim)."""
+        weights = self._storage.table.pull(ids.keys)
+        if kept is not None:
+            weights[~kept] = 0.0
+        handle = self.handle
+        rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
+        rows = rows.to(handle.device, handle.dtype)
+        if not (handle.requires_grad and torch.is_grad_enabled()):
+            return rows
+        if self.training:
+            self._storage.id_type = ids.id_type
+        return self._accumulator.track(handle, ids, kept, rows, self.training)
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        self._accumulator.warn_if_never_stepped()
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        for key, array in self._storage.state().items():
+            destination[prefix + key] = torch.from_numpy(array)
+
+    def _load_from_state_dict(
+        self,
+        state_dict: dict[str, Any],
+        prefix: str,
+        local_metadata: dict[str, Any],
+        strict: bool,
+        missing_keys: list[str],
+        unexpected_keys: list[str],
+        error_msgs: list[str],
+    ) -> None:
+        own = [prefix + key for key in STATE_KEYS]
+        others = {key: value for key, value in state_dict.items() if key not in own}
+        super()._load_from_state_dict(
+            others, prefix, local_metadata, strict, missing_keys, unexpected_keys, error_msgs
+        )
+        if missing := [key for key in own if key not in state_dict]:
+            missing_keys.extend(missing)
+            return
+        try:
+            self._storage.load({k: state_dict[prefix + k].numpy(force=True) for k in STATE_KEYS})
+        except (PsError, TypeError, ValueError) as error:
+            error_msgs.append(f"cannot load the embedding {prefix.rstrip('.')!r}: {error}")
+
+
+class Embedding(_TableModule):
+    """A replacement for `torch.nn.Embedding` that gives every 64-bit integer or string ID its own embedding.
+
+    `optimizer.step()` updates the embeddings and adds the new IDs, if the optimizer has this module's
+    `parameters()`. An ID without an embedding reads as its initial value, or as zeros if `min_count` is set.
+
+    - `padding_idx`: An ID that reads as zeros and is never trained.
+    - `optimizer`: A sparse optimizer, such as `"rowwise_adagrad"` or `{"kind": "ftrl", "l1": 0.1}`. By default,
+      the embeddings follow the PyTorch optimizer, which must be SGD, Adagrad, Adam, AdamW or SparseAdam.
+    - `lr`: A fixed learning rate. By default, the parameter group's rate applies, so schedulers work.
+    - `init_std`, `seed`: The standard deviation and seed of the normally distributed initial values. The
+      default seed is drawn from PyTorch's generator.
+    - `min_count`, `filter_size`: An ID gets an embedding once it has occurred `min_count` times in training.
+      The filter counts about `filter_size` recent IDs, at 32 bytes each.
+    - `ttl_steps`, `ttl_s`: An embedding expires if it is not trained for this many steps, or for this many
+      seconds of the time that you pass to `set_time()`.
+    - `capacity_rows`: The maximum number of IDs, by default 2^28. A step that could exceed it raises an error.
+    - `device`, `dtype`: Those of the output. The table itself is float32 in CPU memory.
+
+    Example:
+
+        >>> users = Embedding(8)
+        >>> optimizer = torch.optim.Adagrad(users.parameters(), lr=0.1)
+        >>> users(["ada", "bob", "ada"]).sum().backward()
+        >>> optimizer.step()
+        >>> len(users), users([["ada", "eve"]]).shape
+        (2, torch.Size([1, 2, 8]))
+    """
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, input: Any) -> torch.Tensor:  # noqa: A002
+        """Return the embeddings of a tensor, array or list of IDs, with shape (*input.shape, embedding_dim)."""
+        ids = self._parse(input)
+        return self._look_up(ids, self._without_padding(ids), ids.shape)
+
+
+class EmbeddingBag(_TableModule):
+    """A replacement for `torch.nn.EmbeddingBag` that pools the embeddings of 64-bit integer or string IDs.
+
+    `mode` and `include_last_offset` are as in PyTorch. The other options are those of `Embedding`. The padding
+    ID is left out of its bag, and an empty bag yields zeros.
+
+    Example:
+
+        >>> tags = EmbeddingBag(8, mode="sum")
+        >>> tags(["vegan", "quick", "soup"], offsets=[0, 2]).shape
+        torch.Size([2, 8])
+    """
+
+    def __init__(
+        self,
+        embedding_dim: int,
+        *no_size: Never,
+        mode: Literal["sum", "mean", "max"] = "mean",
+        include_last_offset: bool = False,
+        **options: Any,
+    ) -> None:
+        if mode not in ("sum", "mean", "max"):
+            raise SpecError(f"mode is {mode!r}; set it to sum, mean or max")
+        super().__init__(embedding_dim, *no_size, **options)
+        self.mode = mode
+        self.include_last_offset = include_last_offset
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(
+        self,
+        input: Any,  # noqa: A002
+        offsets: Any = None,
+        per_sample_weights: Any = None,
+    ) -> torch.Tensor:
+        """Return one pooled embedding for each bag, with shape (bags, embedding_dim).
+
+        - `input`: IDs with shape (bags, size), or the IDs of all bags in one dimension.
+        - `offsets`: The start of each bag in a one-dimensional input.
+        - `per_sample_weights`: A factor for each ID, with the shape of `input`. It needs `mode="sum"`.
+        """
+        ids = self._parse(input)
+        bounds = self._bag_bounds(ids.shape, offsets)
+        kept = self._without_padding(ids)
+        rows = self._look_up(ids, kept, ids.keys.shape)
+        positions = np.arange(ids.keys.size) if kept is None else np.flatnonzero(kept)
+        if kept is not None:
+            bounds = np.searchsorted(positions, bounds)
+        indices = torch.from_numpy(positions).to(rows.device)
+        weights = None
+        if per_sample_weights is not None:
+            weights = torch.as_tensor(per_sample_weights, dtype=rows.dtype, device=rows.device)
+            if weights.shape != ids.shape:
+                raise ValueError(
+                    f"per_sample_weights must have the input's shape {ids.shape}, not {tuple(weights.shape)}"
+                )
+            weights = weights.reshape(-1)[indices]
+        starts = torch.from_numpy(bounds[:-1]).to(rows.device)
+        return functional.embedding_bag(
+            indices, rows, starts, mode=self.mode, per_sample_weights=weights
+        )
+
+    def _bag_bounds(self, shape: tuple[int, ...], offsets: Any) -> npt.NDArray[np.int64]:
+        """Return the start of each bag in the flattened input, followed by the input's size."""
+        if len(shape) == 2 and offsets is None:
+            return np.arange(shape[0] + 1) * shape[1]
+        if len(shape) != 1 or offsets is None:
+            raise ValueError(
+                f"the input has shape {shape}; pass two dimensions without offsets, or one with offsets"
+            )
+        bounds = offsets.numpy(force=True) if torch.is_tensor(offsets) else np.asarray(offsets)
+        if bounds.ndim != 1 or (bounds.size and bounds.dtype.kind not in "iu"):
+            raise TypeError("offsets must be integers in one dimension")
+        bounds = bounds.astype(np.int64)
+        if not self.include_last_offset:
+            bounds = np.append(bounds, shape[0])
+        if not bounds.size or bounds[0] or bounds[-1] != shape[0] or (np.diff(bounds) < 0).any():
+            end = "end at" if self.include_last_offset else "not exceed"
+            raise ValueError(
+                f"offsets must start at 0, never decrease, and {end} the number of IDs, {shape[0]}"
+            )
+        return bounds
+
+    def extra_repr(self) -> str:
+        return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def _positive(name: str, value: Any) -> int:
+    if not isinstance(value, (int, np.integer)) or value < 1:
+        raise SpecError(f"{name} is {value!r}; set it to an integer of 1 or more")
+    return int(value)
