@@ -14,6 +14,7 @@ from trilith.cli.evaluate import evaluate
 from trilith.cli.events import events_app
 from trilith.cli.exit_codes import EXIT_CODES
 from trilith.cli.explain import explain
+from trilith.cli.init import init
 from trilith.cli.job import job_app
 from trilith.cli.join import join
 from trilith.cli.load import load
@@ -34,6 +35,7 @@ _HELP = """Train recommendation models on a live stream, and serve each update w
 \b
 Examples:
   trilith demo                                    run a one-minute demo
+  trilith init clicks.csv --label clicked         write a job file for your data
   trilith job validate examples/custom-csv.yaml   check a job and its data
   trilith train examples/custom-csv.yaml          train and report metrics
   trilith serve examples/custom-csv.yaml          train and serve predictions
@@ -42,6 +44,7 @@ Examples:
 
 app = console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
 app.command()(demo)
+app.command()(init)
 app.command()(train)
 app.command()(serve)
 app.command()(compare)

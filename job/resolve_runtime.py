@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.job.operator_sections import ClusterSection, ResourcesSection
     from trilith.job.plan import Plan
     from trilith.job.train_section import TrainSection
-    from trilith.serving.config import ServingConfig
+    from trilith.serving.config import ImpressionSettings, ServingConfig
 
 # A compactor with less memory would read and write a few rows at a time.
 _LEAST_COMPACTOR_BYTES = 1 << 20
@@ -148,10 +148,20 @@ def serve_section(
             # Threads that wait for embeddings leave the CPU free for other predictions.
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
+            impressions=_impressions(job),
             **reached,
         )
     _check_impressions(job, errors)
     return found
+
+
+def _impressions(job: LoadedJob) -> ImpressionSettings | None:
+    """Resolve `serve.impressions`, so that a job with a history logs that history's time column too."""
+    section, time = job.settings.serve.impressions, job.settings.event_time
+    join = job.settings.join
+    if section is None or time is None or job.settings.stages is None or join is None or join.kafka:
+        return section
+    return replace(section, time_column=time.column)
 
 
 def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:

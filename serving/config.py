@@ -43,6 +43,8 @@ class ImpressionSettings:
         le=1_000_000,
         default=None,
     )
+    # Another column that gets the time of the impression, because the job's history has its time there.
+    time_column: str | None = None
 
 
 @section

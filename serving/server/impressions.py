@@ -291,6 +291,9 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         }
     if POSITION in columns:
         del mine[POSITION]
+    if settings.time_column is not None and settings.time_column not in {*columns, *mine}:
+        # A timestamp is valid whatever the job's event_time.unit or format is.
+        mine[settings.time_column] = pa.array(mine[SHOWN_AT], pa.timestamp("us", "UTC"))
     return pa.RecordBatch.from_pydict({**columns, **mine})
 
 

@@ -1,0 +1,230 @@
+"""The `trilith init` command, which writes a job file for a data file."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from trilith.cli.exit_codes import exit_codes
+
+if TYPE_CHECKING:
+    from trilith.tools.init.draft import Draft
+
+_GUESSES, _FORMAT = "Override a guess", "Override the file format"
+
+
+def _option(name: str, metavar: str, text: str, panel: str | None = _GUESSES) -> Any:
+    return typer.Option(name, metavar=metavar, help=text, show_default=False, rich_help_panel=panel)
+
+
+def init(
+    data: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE", help="A data file, folder, quoted pattern or URL.", show_default=False
+        ),
+    ],
+    label: Annotated[
+        str | None,
+        _option("--label", "COLUMN", "The column to predict, by name or position from 1.", None),
+    ] = None,
+    output: Annotated[
+        Path,
+        typer.Option(
+            "--output", "-o", metavar="JOB.yaml", help="The file to write.", dir_okay=False
+        ),
+    ] = Path("job.yaml"),
+    name: Annotated[
+        str | None, _option("--name", "NAME", "The job's name. Default: from the data.", None)
+    ] = None,
+    online: Annotated[
+        bool, typer.Option("--online", help="Write a job that serves and trains on feedback.")
+    ] = False,
+    window: Annotated[
+        str,
+        typer.Option(
+            metavar="DURATION", help="With --online, how long feedback may take to arrive."
+        ),
+    ] = "10m",
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the job file.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
+    positive_if: Annotated[
+        str | None, _option("--positive-if", "RULE", "The positive labels, such as '>= 4'.")
+    ] = None,
+    loss: Annotated[
+        str | None, _option("--loss", "LOSS", "logistic, or squared or poisson for a number.")
+    ] = None,
+    time: Annotated[str | None, _option("--time", "COLUMN", "The event time, or none.")] = None,
+    time_format: Annotated[
+        str | None, _option("--time-format", "FORMAT", "A unit such as ms, or a strptime pattern.")
+    ] = None,
+    keep: Annotated[
+        list[str] | None, _option("--keep", "COLUMN", "Use this column as a feature. Repeatable.")
+    ] = None,
+    drop: Annotated[
+        list[str] | None, _option("--drop", "COLUMN", "Leave out this column. Repeatable.")
+    ] = None,
+    kind: Annotated[
+        list[str] | None,
+        _option("--kind", "COLUMN=KIND", "categorical, numeric, multi_valued or text. Repeatable."),
+    ] = None,
+    model: Annotated[str | None, _option("--model", "KIND", "logistic, fm, deepfm or dcn.")] = None,
+    item: Annotated[
+        str | None, _option("--item", "COLUMN", "With --online, the ID that feedback refers to.")
+    ] = None,
+    file_format: Annotated[
+        str | None, _option("--format", "FORMAT", "csv, tsv, jsonl, parquet or arrow.", _FORMAT)
+    ] = None,
+    delimiter: Annotated[
+        str | None, _option("--delimiter", "TEXT", "The field delimiter.", _FORMAT)
+    ] = None,
+    header: Annotated[
+        bool | None,
+        typer.Option(
+            "--header/--no-header",
+            help="Whether the first line names the columns.",
+            show_default=False,
+            rich_help_panel=_FORMAT,
+        ),
+    ] = None,
+    columns: Annotated[
+        str | None, _option("--columns", "A,B,…", "The names of all columns, in order.", _FORMAT)
+    ] = None,
+    encoding: Annotated[
+        str | None, _option("--encoding", "NAME", "The text encoding, such as cp1252.", _FORMAT)
+    ] = None,
+) -> None:
+    """Profile a data file and write a job file for it.
+
+    The command infers the format, label, event time, features and model from a sample, and reports each guess.
+    It leaves out columns that leak the label, as well as constants and row IDs.
+
+    \b
+    Examples:
+      trilith init clicks.csv --label clicked && trilith train job.yaml
+      trilith init ratings.dat --label rating --positive-if '>= 5' -o ratings.yaml
+      trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
+      trilith init clicks.csv --label clicked --online && trilith serve job.yaml
+    """
+    from trilith.base.redaction import printable_url
+    from trilith.cli.terminal.console import console
+    from trilith.job.job_file import parse_job
+    from trilith.job.open_source import NoSource
+    from trilith.job.planner import resolve
+    from trilith.tools.init import job_text
+    from trilith.tools.init.draft import Options, draft_job
+    from trilith.tools.init.errors import InitError
+    from trilith.tools.init.sample import FormatOptions
+
+    if any("=" not in one for one in kind or ()):
+        raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
+    options = Options(
+        source=FormatOptions(
+            file_format,
+            "\t" if delimiter in ("\\t", "tab") else delimiter,
+            header,
+            None if columns is None else [one.strip() for one in columns.split(",")],
+            encoding,
+        ),
+        label=label,
+        positive_if=positive_if,
+        loss=loss,
+        time=time,
+        time_format=time_format,
+        keep=keep or (),
+        drop=drop or (),
+        kinds={one.rpartition("=")[0]: one.rpartition("=")[2] for one in kind or ()},
+        model=model,
+        item=item,
+    )
+    with exit_codes(printable_url(data), as_json=as_json):
+        if output.exists() and not force:
+            raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
+        if output.exists() and Path(data).exists() and output.samefile(data):
+            raise InitError("--output is the data file; choose another name")
+        with console(stderr=True).status("profiling the data", spinner="line"):
+            draft = draft_job(data, options)
+        name = name or job_text.job_name(data, output.parent, online=online)
+        draft = job_text.placed(draft, data, output.parent, name)
+        if online:
+            draft = job_text.closed_loop(draft, name, window)
+        text = job_text.job_text(draft, name, output.name)
+        job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
+        resolve(job, source=NoSource())
+        output.parent.mkdir(parents=True, exist_ok=True)
+        with output.open("w" if force else "x", encoding="utf-8") as file:
+            file.write(text)
+    notes = list(draft.notes)
+    store = job_text.store_of(name)
+    if (output.parent / store).exists():
+        notes.append(f"the job will resume from {store}; to train a new model, give another --name")
+    command = f"trilith {'serve' if online else 'train'} {shlex.quote(str(output))}"
+    if as_json:
+        typer.echo(json.dumps(_as_object(draft, name, output, notes, command), indent=2))
+    else:
+        _show(draft, output, notes, command)
+
+
+def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
+    from rich.text import Text
+
+    from trilith.cli.terminal.console import console
+    from trilith.tools.init.job_text import feature_runs, feedback_example, left_out_lines
+
+    screen = console()
+
+    def line(heading: str, text: str) -> None:
+        screen.print(Text.assemble((f"{heading:10}", "bold"), text), soft_wrap=True)
+
+    def settings(section: dict[str, Any]) -> str:
+        shown = {key: one for key, one in section.items() if key not in ("path", "columns")}
+        return ", ".join(
+            f"{key} {one if key == 'format' else json.dumps(one)}" for key, one in shown.items()
+        )
+
+    sections, reasons = draft.sections, draft.reasons
+    read = "all" if draft.sample.is_complete else "a sample of"
+    line(
+        "data",
+        f"{settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
+    )
+    label = draft.label.section or {}
+    rule = f" {label['positive_if']}" if "positive_if" in label else ""
+    line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
+    column = f"{sections['event_time']['column']}: " if "event_time" in sections else ""
+    line("time", column + reasons.get("event_time", "the time of each request"))
+    runs = list(feature_runs(draft.features))
+    width = max(len(entry["name"]) for entry, _ in runs)
+    for at, (entry, reason) in enumerate(runs):
+        line("" if at else "features", f"{entry['name']:{width}}  {entry['kind']:12}  {reason}")
+    for at, text in enumerate(left_out_lines(draft)):
+        line("" if at else "left out", text)
+    line("model", f"{sections['model']['kind']}: {reasons['model']}")
+    if "join" in sections:
+        line("feedback", reasons["join"])
+        line("", feedback_example(draft))
+    for note in notes:
+        line("note", note)
+    screen.print(f"\nWrote {output}. Next: {command}", soft_wrap=True)
+
+
+def _as_object(
+    draft: Draft, name: str, output: Path, notes: list[str], command: str
+) -> dict[str, Any]:
+    from dataclasses import asdict
+
+    return {
+        "file": str(output),
+        "records": len(draft.sample.records),
+        "is_complete": draft.sample.is_complete,
+        "job": {"job": name, **draft.sections, "features": [one.entry for one in draft.features]},
+        "reasons": draft.reasons
+        | {"features": {one.entry["name"]: one.reason for one in draft.features}},
+        "left_out": [asdict(one) for one in draft.left_out],
+        "notes": notes,
+        "next": command,
+    }

@@ -1,0 +1,34 @@
+# A complete closed loop. The job trains on a log of past events, serves predictions, logs what it scored, joins
+# that with your feedback, and trains on the result. `trilith init FILE --online` writes such a job for your data.
+#
+#   trilith serve examples/closed-loop.yaml
+#   curl 127.0.0.1:8080/v1/predict -d '{"request_id": "r1", "context": {"reader": "kai", "device": "phone"},
+#       "candidates": [{"recipe": "r12", "minutes": 45}, {"recipe": "r14", "minutes": 30}]}'
+#   curl 127.0.0.1:8080/v1/feedback -d '{"request_id": "r1", "item": "r12", "action": "cooked"}'
+job: closed-loop
+
+stages:                                     # train on the past first
+  history: {format: csv, path: data/recipes.csv, order_by: shown_at}
+source: {format: log, path: ../runs/closed-loop/events/examples}    # then on the joined examples
+event_time: {column: shown_at}
+label: {column: cooked}
+
+features:
+  - {name: reader, kind: categorical, ttl: 365d}
+  - {name: recipe, kind: categorical}
+  - {name: device, kind: categorical}
+  - {name: minutes, kind: numeric}
+
+model: {kind: fm, dim: 4}
+
+serve:
+  listen: 127.0.0.1:8500                    # gRPC
+  http: 127.0.0.1:8080
+  impressions: {item: recipe}               # log each scored recipe; feedback refers to it as the item
+
+events: {path: ../runs/closed-loop/events, listen: 127.0.0.1:8600}
+
+join:
+  labels: {cooked: {window: 10s}}           # short, so that you see the update; real feedback takes longer
+
+store: {url: ../runs/closed-loop/store}

@@ -1,0 +1,149 @@
+"""`trilith init` writes jobs that validate, train and serve without an edit."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from tests.conditions import until
+from tests.e2e.serving import serving
+from tests.web import Web
+from trilith.base.clock import SystemClock
+from trilith.cli.app import app
+from trilith.job import load_job
+from trilith.job.planner import resolve
+
+pytestmark = pytest.mark.system
+
+ROOT = Path(__file__).parents[2]
+DATA = Path(os.environ.get("TRILITH_DATA", ROOT.parent / "shared" / "data")).resolve()
+RECIPES = "examples/data/recipes.csv"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_copy_of_the_examples(tmp_path, monkeypatch):
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    monkeypatch.chdir(tmp_path)
+
+
+def run(*words, code=0):
+    result = CliRunner().invoke(app, list(words))
+    assert result.exit_code == code, result.output
+    return result
+
+
+def test_the_job_validates_and_trains_from_another_folder():
+    report = json.loads(
+        run("init", RECIPES, "--label", "cooked", "-o", "jobs/a.yaml", "--json").stdout
+    )
+    assert report["job"]["label"] == {"column": "cooked"}
+    assert report["next"] == "trilith train jobs/a.yaml"
+    run("job", "validate", "jobs/a.yaml")
+    run("train", "jobs/a.yaml", "--json", "metrics.json")
+    assert json.loads(Path("metrics.json").read_text())["examples"] == 240
+    run("init", RECIPES, "-o", "jobs/b.yaml")
+    assert load_job("jobs/b.yaml").settings.store.url == "runs/recipes-2/store"
+    assert "will resume" in run("init", RECIPES, "-o", "jobs/c.yaml", "--name", "recipes").output
+
+
+def test_the_job_may_lie_in_the_folder_of_its_data(monkeypatch):
+    Path("examples/data/headlines.jsonl").unlink()
+    monkeypatch.chdir("examples/data")
+    run("init", ".")
+    assert json.loads(run("job", "validate", "job.yaml", "--json").stdout)["data"]["usable"] == 240
+
+
+def test_a_file_is_overwritten_only_with_force():
+    Path("job.yaml").write_text("mine")
+    assert "--force" in run("init", RECIPES, code=2).output
+    assert Path("job.yaml").read_text() == "mine"
+    run("init", RECIPES, "--force")
+    assert load_job("job.yaml").name == "recipes"
+    assert "is the data file" in run("init", RECIPES, "-o", RECIPES, "--force", code=2).output
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        (["absent.csv"], 3, "no such file"),
+        ([RECIPES, "--label", "device"], 2, "--positive-if"),
+        ([RECIPES, "--model", "forest"], 2, "logistic"),
+        ([RECIPES, "--time", "device"], 2, "--time-format"),
+        ([RECIPES, "--columns", "a,b"], 2, "7 fields"),
+        ([RECIPES, "--online", "--window", "soon"], 2, "duration"),
+    ],
+)
+def test_an_error_writes_no_file(words, code, message):
+    assert message in json.loads(run("init", *words, "--json", code=code).stdout)["message"]
+    assert not Path("job.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    ("file", "label", "examples"),
+    [
+        ("criteo-10k/train.txt.gz", "label", 10_000),
+        ("movietweetings/ratings.dat.gz", "rating", 10_000),
+    ],
+)
+def test_a_public_log_beats_the_base_rate(file, label, examples):
+    if not (DATA / file).exists():
+        pytest.skip(f"needs {file} where TRILITH_DATA points")
+    run("init", str(DATA / file), "--label", label)
+    run("train", "job.yaml", "--max-examples", str(examples), "--json", "metrics.json")
+    found = json.loads(Path("metrics.json").read_text())
+    assert found["quarantined"] == 0
+    assert found["normalized_entropy"] < 0.99
+
+
+@pytest.mark.parametrize(
+    "job", ["history", "no history", "words", "ratings", "examples/closed-loop.yaml"]
+)
+def test_a_closed_loop_trains_on_feedback(job):
+    has_history = job != "no history"
+    values = {"new-a": 5, "new-b": 1} if job == "ratings" else {"new-a": 1}
+    good, bad = {"words": ("yes", "no"), "ratings": (5, 2)}.get(job, (1, 0))
+    rows = Path(RECIPES).read_text()
+    Path(RECIPES).write_text(rows.replace(",1\n", f",{good}\n").replace(",0\n", f",{bad}\n"))
+    if not job.endswith(".yaml"):
+        run(
+            "init",
+            RECIPES,
+            "--label",
+            "cooked",
+            "--online",
+            *([] if has_history else ["--time", "none"]),
+        )
+        job = "job.yaml"
+    run("job", "validate", job)
+    ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
+    changes = dict.fromkeys(ports, "127.0.0.1:0") | {("join", "idle"): "1h"}
+    plan = resolve(load_job(job, changes=changes), follow=True)
+    with serving(plan) as running:
+        web = Web(running.fleet.replica_processes[0].http_url)
+        # The event times are a day in the past, so later events can close the label windows.
+        now_us = SystemClock().now_us() - 86_400_000_000
+
+        def scores(request_id, at_us, recipes=("new-a", "new-b")):
+            candidates = [{"recipe": one} for one in recipes]
+            body = {"request_id": request_id, "event_ts_us": at_us, "candidates": candidates}
+            response = web.ask("/v1/predict", body | {"context": {"reader": "kai"}})
+            return response.body["probabilities"]
+
+        def send_feedback(request_id, at_us):
+            action = {"request_id": request_id, "action": "cooked", "event_ts_us": at_us}
+            body = [action | {"item": item, "value": value} for item, value in values.items()]
+            assert web.ask("/v1/feedback", body).body["records"] == len(values)
+
+        if has_history:
+            until(lambda: abs(np.subtract(*scores("past", now_us, ("r01", "r14")))) > 0.01)
+        for at in range(60):
+            at_us = now_us + at * 60_000_000
+            scores(f"r{at}", at_us)
+            send_feedback(f"r{at}", at_us + 1_000_000)
+        until(lambda: np.subtract(*scores("check", at_us)) > 0.2, "the model prefers new-a")

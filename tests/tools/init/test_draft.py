@@ -1,0 +1,283 @@
+"""Drafting a job from its data: formats, labels, times, feature kinds and leaks."""
+
+from __future__ import annotations
+
+import gzip
+import json
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from trilith.job.data_facts import data_facts
+from trilith.job.job_file import parse_job
+from trilith.job.planner import resolve
+from trilith.tools.init import job_text, sample
+from trilith.tools.init.draft import Options, draft_job
+from trilith.tools.init.errors import InitError, NoLabelError
+
+pytestmark = pytest.mark.system
+
+N = 600
+START = 1_700_000_000
+
+
+def random(seed):
+    return np.random.default_rng(seed)
+
+
+Y = (random(0).random(N) < 0.3).astype(int)
+BASE = {
+    "ts": START + 600 * np.arange(N),
+    "user": [f"u{one}" for one in random(1).integers(40, size=N)],
+    "price": random(2).uniform(1, 50, N).round(2),
+    "clicked": Y,
+}
+ROWS = [[str(one) for one in row] for row in zip(*BASE.values(), strict=True)]
+
+
+def text(delimiter=",", header=tuple(BASE), rows=ROWS):
+    return "".join(delimiter.join(row) + "\n" for row in ([header] if header else []) + rows)
+
+
+def checked(path, **options):
+    """Return the draft, and the facts that validation finds with its job file."""
+    draft = job_text.placed(draft_job(str(path), Options(**options)), str(path), path.parent, "j")
+    job = parse_job(job_text.job_text(draft, "j", "job.yaml"), folder=path.parent)
+    facts = data_facts(resolve(job))
+    assert facts.rejection is None
+    return draft, facts
+
+
+def drafted(folder, columns, **options):
+    path = folder / "log.parquet"
+    pq.write_table(pa.table({k: v for k, v in (BASE | columns).items() if v is not None}), path)
+    return checked(path, **options)
+
+
+def kinds(draft):
+    return {one.entry["name"]: one.entry["kind"] for one in draft.features}
+
+
+def only_if(is_set, values):
+    return [value if one else None for one, value in zip(is_set, values, strict=True)]
+
+
+FILES = {
+    "plain.csv": text().encode(),
+    "tabs.txt.gz": gzip.compress(text("\t").encode()),
+    "colons.dat": text("::").encode(),
+    "headerless.csv": text(header=()).encode(),
+    "typed.inter": text("\t", [f"{name}:token" for name in BASE]).encode(),
+    "german.csv": text(";").replace(".", ",").replace("u1", "ü1").encode("cp1252"),
+    "wide.csv": text("\t").encode("utf-16"),
+    "titled.csv": ("Report,,,\n\n" + text()).encode(),
+    "spaced.csv": text(", ").encode(),
+    "multiline.csv": text().replace(",u1,", ',"u\n1",').encode(),
+    "stray-quote.tsv": text("\t").replace("\tu1\t", '\t"u1\t').encode(),
+    "records.log": "".join(
+        json.dumps(
+            {"ts": int(ts), "user": {"id": user}, "price": float(price), "clicked": y == "1"}
+        )
+        + "\n"
+        for ts, user, price, y in ROWS
+    ).encode(),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_every_format_gives_the_same_examples(tmp_path, name):
+    (tmp_path / name).write_bytes(FILES[name])
+    draft, facts = checked(tmp_path / name)
+    assert (facts.examples, facts.positives, facts.first_us) == (N, Y.sum(), START * 10**6)
+    assert list(kinds(draft).values()) == ["categorical", "numeric"]
+    assert facts.columns[1].most == pytest.approx(BASE["price"].max())
+
+
+def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):
+    for country, rows in (("DE", ROWS[:300]), ("FR", ROWS[300:])):
+        (tmp_path / "log" / f"country={country}").mkdir(parents=True)
+        (tmp_path / "log" / f"country={country}" / "part.csv").write_text(text(rows=rows))
+    (tmp_path / "log" / "README.md").write_text("Two countries.\n")
+    draft, facts = checked(tmp_path / "log")
+    assert (kinds(draft)["country"], facts.examples) == ("categorical", N)
+
+
+@pytest.mark.parametrize("name", ["log.csv", "log.parquet"])
+def test_a_large_file_is_sampled_beyond_its_start(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(sample, "_KEPT_RECORDS", 10_000)
+    numbers = np.arange(90_000)
+    if name == "log.csv":
+        (tmp_path / name).write_text("n,m\n" + "".join(f"{one},1\n" for one in numbers))
+    else:
+        pq.write_table(pa.table({"n": numbers}), tmp_path / name)
+    found = sample.sample_of(str(tmp_path / name), sample.FormatOptions())
+    assert not found.is_complete
+    assert len(found.records) < 20_000
+    assert int(found.records["n"][-1].as_py()) > 45_000
+
+
+LABELS = {
+    "booleans": Y == 1,
+    "signs": 2 * Y - 1,
+    "one and two": Y + 1,
+    "words": np.where(Y, random(3).choice(["Yes", "yes"], N), "No"),
+    "events": np.where(Y, random(3).choice(["cart", "purchase"], N), "view"),
+    "unknown words": np.where(Y, "spam", "ham"),
+    "stars": np.where(Y, random(3).integers(4, 6, N), random(3).integers(1, 4, N)),
+    "amounts": Y * random(3).uniform(1, 90, N),
+    "times": only_if(Y, ["2024-01-03 10:00"] * N),
+}
+
+
+@pytest.mark.parametrize("name", LABELS)
+def test_every_spelling_of_a_label_gives_the_same_positives(tmp_path, name):
+    _, facts = drafted(tmp_path, {"clicked": LABELS[name]}, label="clicked")
+    assert (facts.examples, facts.positives) == (N, Y.sum())
+
+
+def test_a_number_is_predicted_as_a_number(tmp_path):
+    _, facts = drafted(tmp_path, {"clicked": None}, label="price")
+    assert facts.mean_label == pytest.approx(BASE["price"].mean())
+
+
+SHOWN = [random(row).choice(90, 3 + row % 2, replace=False).tolist() for row in range(N)]
+SLATES = {
+    "lists": {"shown": SHOWN, "clicked": [one[1:2] for one in SHOWN]},
+    "one item": {"shown": SHOWN, "clicked": [one[1] for one in SHOWN]},
+    "flags": {"shown": SHOWN, "clicked": [[0, 1, 0, 0][: len(one)] for one in SHOWN]},
+    "strings": {
+        "shown": ["|".join(map(str, one)) for one in SHOWN],
+        "clicked": [str(one[1]) for one in SHOWN],
+    },
+    "printed": {"shown": list(map(str, SHOWN)), "clicked": [str(one[1:2]) for one in SHOWN]},
+    "suffixes": {"clicked": [" ".join(f"N{n}-{int(n == one[1])}" for n in one) for one in SHOWN]},
+}
+
+
+@pytest.mark.parametrize("name", SLATES)
+def test_slates_become_one_example_for_each_item(tmp_path, name):
+    draft, facts = drafted(tmp_path, SLATES[name] | {"next_read_time": BASE["price"]})
+    assert (facts.examples, facts.positives) == (3.5 * N, N)
+    assert set(kinds(draft)) == {"user", "price", "item"}
+
+
+def test_a_log_without_a_label_is_explained(tmp_path):
+    with pytest.raises(NoLabelError, match="only positive events"):
+        drafted(tmp_path, {"clicked": None})
+    with pytest.raises(NoLabelError, match="holds IDs"):
+        drafted(tmp_path, {"clicked": None, "click_article_id": random(3).integers(99, size=N)})
+    with pytest.raises(InitError, match="did you mean clicked"):
+        drafted(tmp_path, {}, label="clickd")
+    with pytest.raises(InitError, match="such as clicked, liked"):
+        drafted(tmp_path, {"liked": Y[::-1]})
+    with pytest.raises(InitError, match="same label"):
+        drafted(tmp_path, {"clicked": np.ones(N)}, label="clicked")
+
+
+HOURS = (1_704_067_200 + 3_600 * np.arange(N)).astype("M8[s]").tolist()
+
+
+@pytest.mark.parametrize(
+    "pattern", ["%Y-%m-%dT%H:%M:%SZ", "%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%y%m%d%H", "%Y%m%d%H"]
+)
+def test_every_spelling_of_a_time_gives_the_same_instants(tmp_path, pattern):
+    draft, facts = drafted(tmp_path, {"ts": [one.strftime(pattern) for one in HOURS[::-1]]})
+    assert (facts.first_us, facts.last_us) == (1_704_067_200e6, (1_704_067_200 + 599 * 3_600) * 1e6)
+    assert draft.sections["source"]["order_by"] == "ts"
+
+
+def test_ambiguous_dates_need_a_format(tmp_path):
+    dates = {"ts": [f"0{1 + row % 5}/0{1 + row % 7}/2024" for row in range(N)]}
+    with pytest.raises(InitError, match="--time-format '%d/%m/%Y' or"):
+        drafted(tmp_path, dates)
+    assert drafted(tmp_path, dates, time_format="%m/%d/%Y")[1].usable == N
+
+
+def test_other_times_are_not_the_event_time(tmp_path):
+    signup = START - random(4).integers(10**7, size=N)
+    draft, _ = drafted(tmp_path, {"signup_date": signup, "settled_at": BASE["ts"] + 3_600})
+    assert draft.sections["event_time"] == {"column": "ts"}
+    assert "order_by" not in draft.sections["source"]
+    assert {one.column: one.is_leak for one in draft.left_out} == {
+        "signup_date": False,
+        "settled_at": True,
+    }
+    assert "event_time" not in drafted(tmp_path, {"ts": None, "signup_date": signup})[0].sections
+
+
+def test_kinds_of_features(tmp_path):
+    words = [f"word{one}" for one in range(80)]
+    columns = {
+        "row": np.arange(N),
+        "token": [f"{one:x}" for one in random(4).integers(2**60, size=N)],
+        "constant": ["a"] * N,
+        "empty": [""] * N,
+        "shopId": random(5).integers(200, size=N),
+        "n_visits": random(6).poisson(4, N),
+        "height": [str(one) if one > 150 else "?" for one in random(7).integers(145, 200, N)],
+        "tags": ["|".join(random(row).choice(words[:9], 2)) for row in range(N)],
+        "title": [" ".join(random(row).choice(words, 5)) for row in range(N)],
+        "picture": random(8).random((N, 3)).tolist(),
+        "no: {1..3}": random(9).choice(["a", "b"], N),
+    }
+    draft, facts = drafted(tmp_path, columns)
+    assert facts.usable == N
+    assert {one.column for one in draft.left_out} == {"row", "token", "constant", "empty"}
+    assert kinds(draft) == {
+        **dict.fromkeys(["user", "shopId", "no_1_3"], "categorical"),
+        **dict.fromkeys(["price", "n_visits", "height"], "numeric"),
+        **dict.fromkeys(["tags", "title"], "multi_valued"),
+        "picture": "vector",
+    }
+
+
+LEAKS = {
+    "copy": Y,
+    "status_code": np.where(Y, random(3).choice(["a", "b"], N), random(3).choice(["c", "d"], N)),
+    "noisy": 5 * Y + random(4).random(N),
+    "handled_at": only_if(Y, BASE["ts"] + 60),
+    "basket": Y * (random(5).random(N) < 0.2) * BASE["price"],
+    "skip_reason": only_if(1 - Y, random(6).choice(["a", "b"], N)),
+    "dwell_s": random(7).exponential(3 + 9 * Y),
+    "is_purchase": random(8).random(N) < 0.02 + 0.1 * Y,
+}
+HONEST = {
+    "affinity": 3 * Y + random(9).normal(size=N),
+    "segment": np.where(random(10).random(N) < 0.05 + 0.9 * Y, "fan", "other"),
+    "in_stock": Y | (random(11).random(N) < 0.5),
+    "avg_dwell_s": random(12).exponential(3 + 9 * Y),
+    "read_time": random(13).integers(1, 9, N),
+    "coupon": only_if(random(14).random(N) < 0.05 + 0.5 * Y, ["c"] * N),
+}
+
+
+def test_leaks_are_left_out_and_strong_features_are_kept(tmp_path):
+    draft, _ = drafted(tmp_path, LEAKS | HONEST, label="clicked")
+    assert {one.column for one in draft.left_out if one.is_leak} == set(LEAKS)
+    assert set(kinds(draft)) == {"user", "price", *HONEST}
+    assert any(note.startswith("affinity alone predicts") for note in draft.notes)
+
+
+def test_a_rating_and_its_threshold_leak_each_other(tmp_path):
+    stars = random(3).integers(1, 6, N)
+    columns = {"clicked": None, "grade": stars, "good": stars >= 3}
+    for label, other in (("grade", "good"), ("good", "grade")):
+        draft, _ = drafted(tmp_path, columns, label=label)
+        assert [(one.column, one.is_leak) for one in draft.left_out] == [(other, True)]
+
+
+def test_options_override_guesses(tmp_path):
+    draft, _ = drafted(
+        tmp_path,
+        {"copy": Y},
+        time="none",
+        keep=["copy"],
+        drop=["user"],
+        kinds={"price": "categorical"},
+        model="dcn",
+    )
+    assert kinds(draft) == {"price": "categorical", "copy": "categorical"}
+    assert "event_time" not in draft.sections
+    assert draft.sections["model"] == {"kind": "dcn"}

@@ -1,0 +1,195 @@
+"""Summarize each column of a sample as IDs, numbers and lists, parsed as training would parse them."""
+
+from __future__ import annotations
+
+import re
+from functools import cached_property
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.job.problems import did_you_mean
+from trilith.model.arrow import is_list, lists_of, plain
+from trilith.model.list_parsing import parts_of
+from trilith.model.missing import USUAL
+from trilith.model.numbers import numbers_of
+from trilith.model.values import texts
+from trilith.tools.init.errors import InitError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.model.arrow import Column
+
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
+_LISTS_SAMPLED = 3_000
+# Strings that mean a missing value among numbers, in addition to the defaults.
+_BLANKS = frozenset(
+    {"?", "-", "--", ".", "unknown", "missing", "none", "na", "n.a.", "nil", "undefined"}
+)
+
+
+def vocabulary(text: str) -> frozenset[str]:
+    """Return the set of space-separated words in `text`."""
+    return frozenset(text.split())
+
+
+ID_WORDS = vocabulary("id ids uid uuid guid key code sku asin isbn hash zip zipcode postcode ip")
+USER_WORDS = vocabulary(
+    "user userid uid customer visitor visitorid reader reviewer member viewer client patient account shopper"
+)
+ITEM_WORDS = vocabulary(
+    "item itemid iid product movie movieid film article video ad adid song track book recipe sku asin "
+    "headline news post listing creative offer content"
+)
+
+
+class Profile:
+    """One sampled column.
+
+    codes: For each record, the index of its value in `values`, or -1 if the value is missing.
+    words: The words of the column's name, in lower case.
+    """
+
+    def __init__(self, name: str, column: Column) -> None:
+        self.name = name
+        self.words = tuple(word.lower() for word in _WORD.findall(name))
+        self.column = plain(column)
+        self.is_typed_list = is_list(self.column.type)
+        self.is_nested = pt.is_nested(self.column.type) and not self.is_typed_list
+        strings: Any = texts(self.column)[0]
+        encoded = strings.dictionary_encode()
+        found: list[str] = encoded.dictionary.to_pylist()
+        is_value = np.array([one not in USUAL and bool(one.strip()) for one in found], np.bool_)
+        renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
+        self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
+        self.values = [one for one, is_kept in zip(found, is_value, strict=True) if is_kept]
+        self.present: Bool = self.codes >= 0
+        self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
+
+    def has_word(self, words: frozenset[str]) -> bool:
+        return not words.isdisjoint(self.words)
+
+    def is_named(self, words: frozenset[str]) -> bool:
+        """Return whether the name is one of `words`, alone or with a suffix as in user_id."""
+        own = [one for one in self.words if one not in ("id", "ids", "name", "key", "idx")]
+        return bool(own) and own[-1] in words and (len(own) == 1 or self.words[-1] == "id")
+
+    @property
+    def is_id(self) -> bool:
+        """Whether the name says that the column holds IDs."""
+        return not ID_WORDS.isdisjoint(self.words[-1:]) or self.is_named(USER_WORDS | ITEM_WORDS)
+
+    @cached_property
+    def blanks(self) -> list[str]:
+        """The values such as "?" that a numeric column uses for a missing number."""
+        return [one for one in self.values if one.strip().lower() in _BLANKS and one != "NA"]
+
+    @cached_property
+    def numbers(self) -> F64 | None:
+        """The values as numbers, with NaN for the missing ones, or None if the column is not numeric."""
+        if not self.values or self.is_typed_list or pt.is_temporal(self.column.type):
+            return None
+        head = numbers_of(pa.array(self.values[:200], pa.string())).values
+        if np.isnan(head).mean() > 0.7:
+            return None
+        parsed = numbers_of(pa.array(self.values, pa.string())).values
+        is_blank = np.isin(np.array(self.values, object), [*self.blanks, "NA"])
+        invalid = self.counts[~np.isfinite(parsed) & ~is_blank].sum()
+        if invalid > 0.02 * self.counts.sum() or not np.isfinite(parsed).any():
+            return None
+        found: F64 = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)[self.codes]
+        return found
+
+    @cached_property
+    def separator(self) -> str | None:
+        """The delimiter, if the values are strings that list recurring IDs."""
+        if self.is_typed_list or self.numbers is not None:
+            return None
+        values = self.values[:_LISTS_SAMPLED]
+        for one in "|;,^ ":
+            split = [[part.strip() for part in value.split(one)] for value in values]
+            parts = [part for own in split for part in own]
+            if sum(len(own) > 1 for own in split) < max(2, 0.1 * len(values)):
+                continue
+            is_coded = sum(any(map(str.isdigit, part)) for part in parts) > 0.9 * len(parts)
+            is_prose = one in ", " and not is_coded and any(" " in value for value in values)
+            if not is_prose and (one == "|" or len(set(parts)) < 0.7 * len(parts)):
+                return one
+        return None
+
+    @cached_property
+    def is_printed_list(self) -> bool:
+        """Whether the values are strings such as "['a', 'b']"."""
+        values = self.values[:200]
+        if self.is_typed_list or not values or not all(one.lstrip()[0] in "[(" for one in values):
+            return False
+        parts = parts_of(pa.array(values, pa.string()), None)
+        return parts is not None and parts.lists.values.to_pylist() != values
+
+    @property
+    def is_list(self) -> bool:
+        return self.is_typed_list or self.is_printed_list or self.separator is not None
+
+    @property
+    def list_separator(self) -> str | None:
+        """The `separator` setting with which training reads the lists."""
+        return None if self.is_printed_list else self.separator
+
+    @cached_property
+    def lists(self) -> list[list[str]]:
+        """The first records' values as lists of strings. A single value is a list of one."""
+        head = self.column.slice(0, _LISTS_SAMPLED)
+        parts = None if self.is_typed_list else parts_of(texts(head)[0], self.list_separator)
+        found = lists_of(head) if parts is None else parts.lists
+        flat: list[Any] = texts(found.values)[0].to_pylist()
+        edges = found.offsets.tolist()
+        return [[one for one in flat[a:b] if one] for a, b in pairwise(edges)]
+
+
+def find_column(columns: Mapping[str, Profile], name: str, option: str) -> Profile:
+    """Return the column that an option names. Raises InitError if there is none.
+
+    Case, punctuation and a type suffix are ignored. A number is a position, starting at 1.
+    """
+    if name in columns:
+        return columns[name]
+    for wanted in (name, name.partition(":")[0]):
+        words = "".join(_WORD.findall(wanted)).lower()
+        alike = [one for one in columns.values() if "".join(one.words) == words]
+        if len(alike) == 1:
+            return alike[0]
+    if name.isdecimal() and int(name) <= len(columns):
+        return list(columns.values())[max(0, int(name) - 1)]
+    raise InitError(
+        f"{option}: the data has no column {name}{did_you_mean(name, columns) or '.'} "
+        f"The columns are {', '.join(columns)}"
+    )
+
+
+def ranks(values: F64) -> F64:
+    """Return each value's rank from 0 to 1. Ties share their mean rank, and NaN ranks lowest."""
+    _, codes, counts = np.unique(
+        np.nan_to_num(values, nan=-np.inf), return_inverse=True, return_counts=True
+    )
+    found: F64 = ((np.cumsum(counts) - counts / 2) / len(values))[codes]
+    return found
+
+
+def effect(groups: I64, target: F64) -> tuple[float, float]:
+    """Measure how well group means predict a target, with a one-way analysis of variance.
+
+    Returns the share of variance explained, adjusted for the number of groups, and its z-score.
+    """
+    codes = np.unique(groups, return_inverse=True)[1]
+    counts = np.bincount(codes)
+    n, k, total = len(target), len(counts), float(target.var())
+    if k < 2 or n <= k or total == 0:
+        return 0.0, 0.0
+    within = float(((target - (np.bincount(codes, target) / counts)[codes]) ** 2).sum())
+    between = n - within / total
+    return 1 - within / (n - k) / (total * n / (n - 1)), (between - k + 1) / np.sqrt(2 * (k - 1))

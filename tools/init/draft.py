@@ -1,0 +1,315 @@
+"""Draft a job from a sample of its data, with a reason for each inferred setting."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow.types as pt
+
+from trilith.model.missing import USUAL
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, find_column, vocabulary
+from trilith.tools.init.errors import InitError
+from trilith.tools.init.event_time import (
+    DAY_US,
+    check_unambiguous,
+    choose_event_time,
+    needs_sorting,
+    times_in,
+)
+from trilith.tools.init.features import (
+    KINDS,
+    clock_features,
+    infer_feature,
+    list_item_feature,
+    why_useless,
+)
+from trilith.tools.init.label import infer_label, label_column
+from trilith.tools.init.leaks import leak_of, strength
+from trilith.tools.init.sample import FormatOptions, sample_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.features import Feature
+    from trilith.tools.init.label import Label
+    from trilith.tools.init.sample import Sample
+
+_SLATES = vocabulary("impression request query search srch slate pageview display")
+# Hidden layers need about this many examples to beat a simpler model.
+_ENOUGH_FOR_LAYERS = 5_000
+_ENOUGH_OF_A_CLASS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The user's choices, named as the options of `trilith init`. None means that the choice is inferred.
+
+    time: The event time column, or "none".
+    kinds: Feature kinds by column. These columns are kept, like those in `keep`.
+    """
+
+    source: FormatOptions = field(default_factory=FormatOptions)
+    label: str | None = None
+    positive_if: str | None = None
+    loss: str | None = None
+    time: str | None = None
+    time_format: str | None = None
+    keep: Sequence[str] = ()
+    drop: Sequence[str] = ()
+    kinds: Mapping[str, str] = field(default_factory=dict)
+    model: str | None = None
+    item: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOut:
+    """A column that is not a feature, and the reason."""
+
+    column: str
+    reason: str
+    is_leak: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """An inferred job, without its name and paths.
+
+    sections: Top-level sections of the job file. reasons: The reason for each section, by its key.
+    is_timed: Whether the event times are dates.
+    item: The column that identifies a candidate, if known.
+    """
+
+    sample: Sample
+    sections: dict[str, Any]
+    reasons: dict[str, str]
+    features: Sequence[Feature]
+    left_out: Sequence[LeftOut]
+    label: Label
+    is_timed: bool
+    item: str | None
+    notes: Sequence[str]
+
+
+def draft_job(path: str, options: Options) -> Draft:
+    """Profile a file, folder, pattern or table, and draft a job that trains on it.
+
+    Raises InitError if the user must decide something, or SourceError if the data is unreadable.
+    """
+    sample = sample_of(path, options.source)
+    records = sample.records
+    names = records.schema.names
+    parents = {name.rpartition(".")[0] for name in names}
+    columns = {
+        name: Profile(name, records[name])
+        for name in names
+        if name not in parents or not pt.is_nested(records[name].type)  # members replace an object
+    }
+    are_named = sample.source.get("header", True) or options.source.columns is not None
+    chosen = label_column(columns, options.label, are_named=are_named)
+    others = [one for one in columns.values() if one is not chosen]
+    label = infer_label(chosen, others, options.positive_if, options.loss)
+    return _Drafter(sample, columns, label, options).draft()
+
+
+class _Drafter:
+    def __init__(
+        self, sample: Sample, columns: Mapping[str, Profile], label: Label, options: Options
+    ) -> None:
+        self._sample, self._columns, self._label, self._options = sample, columns, label, options
+        self._sections: dict[str, Any] = {"source": dict(sample.source)}
+        self._reasons: dict[str, str] = {}
+        self._train: dict[str, Any] = {}
+        self._notes = list(sample.notes)
+        self._left_out: list[LeftOut] = []
+        others = (one for one in columns.values() if one is not label.column)
+        self._times = {one.name: found for one in others if (found := times_in(one))}
+
+    def draft(self) -> Draft:
+        time = self._event_time()
+        self._add_label(is_timed=time is not None)
+        features = self._features(time)
+        is_timed = time is not None and time.is_calendar
+        self._add_model(features, is_timed=is_timed)
+        if self._train:
+            self._sections["train"] = self._train
+        return Draft(
+            self._sample,
+            self._sections,
+            self._reasons,
+            features,
+            self._left_out,
+            self._label,
+            is_timed,
+            self._item(features),
+            self._notes,
+        )
+
+    def _event_time(self) -> Times | None:
+        name, form = self._options.time, self._options.time_format
+        time = choose_event_time(list(self._times.values()))
+        if name == "none" and name not in self._columns:
+            time = None
+        elif name is not None or form is not None:
+            if name is None and time is None:
+                raise InitError("--time-format needs a time column; give --time")
+            column = find_column(
+                self._columns, name or (time.column.name if time else ""), "--time"
+            )
+            time = times_in(column, is_certain=True, given=form)
+            if time is None:
+                raise InitError(
+                    f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
+                    "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
+                )
+        if time is None:
+            self._reasons["event_time"] = "none; records are read in file order"
+            return None
+        check_unambiguous(time)
+        self._sections["event_time"] = time.section
+        first, last = (
+            np.datetime64(int(one), "us") for one in (time.valid.min(), time.valid.max())
+        )
+        reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
+        if not time.is_calendar:
+            reason = "not dates, so read as time since the start"
+        if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):
+            self._sections["source"]["order_by"] = time.column.name
+            reason += "; unsorted, so order_by sorts it in memory"
+        self._reasons["event_time"] = reason
+        if time.span_us > 14 * DAY_US:
+            days = next((one for one in (1, 7) if time.span_us < 200 * one * DAY_US), 30)
+            self._train["metrics"] = {"window": f"{days}d"}
+        self._tolerate(1 - len(time.valid) / len(time.us), "event time")
+        return time
+
+    def _add_label(self, *, is_timed: bool) -> None:
+        label = self._label
+        if label.explode:
+            self._sections["explode"] = label.explode
+        if label.section is not None:
+            self._sections["label"] = label.section
+        self._reasons["explode" if label.explode else "label"] = label.reason
+        if label.target is None:
+            return
+        target = label.target[~np.isnan(label.target)]
+        self._tolerate(1 - len(target) / len(label.target), "label")
+        changes = np.count_nonzero(np.diff(target))
+        if not changes and self._sample.is_complete:
+            raise InitError(
+                f"all records have the same label in {label.column.name}, so there is nothing to learn; "
+                "give another --label or --positive-if"
+            )
+        if not changes:
+            self._notes.append(
+                "all sampled records have the same label, so leaks were not detected"
+            )
+        elif changes < 3 and len(target) > 100 and not is_timed:
+            self._notes.append("the records are sorted by label; shuffle them before you train")
+        rarer = int(min(target.sum(), len(target) - target.sum()))
+        if label.is_binary and self._sample.is_complete and rarer < _ENOUGH_OF_A_CLASS:
+            self._notes.append(
+                f"few records have the rarer label ({rarer}), so the model may not beat the base rate"
+            )
+
+    def _tolerate(self, share: float, what: str) -> None:
+        if share > 0.01:
+            self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
+            self._train["max_unusable"] = None
+
+    def _features(self, time: Times | None) -> list[Feature]:
+        options, label = self._options, self._label
+        kinds = {self._named(name, "--kind"): kind for name, kind in options.kinds.items()}
+        if unknown := set(kinds.values()) - set(KINDS):
+            raise InitError(f"--kind: unknown kind {min(unknown)}; use one of {', '.join(KINDS)}")
+        kept = {*kinds, *(self._named(name, "--keep") for name in options.keep)}
+        if options.item is not None and not label.explode:
+            kept.add(self._named(options.item, "--item"))
+        if label.column.name in kept:
+            raise InitError(f"{label.column.name} is the label, so it cannot be a feature")
+        dropped = {self._named(name, "--drop") for name in options.drop}
+        exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
+        features, blanks = [], set[str]()
+        for name, column in sorted(self._columns.items(), key=lambda one: _place(one[1])):
+            if name == next(iter(exploded), None):
+                features.append(list_item_feature(exploded[name], column, is_item=True))
+            elif column is label.column or (time and column is time.column and name not in kept):
+                continue
+            elif name in dropped:
+                self._left_out.append(LeftOut(name, "as given"))
+            elif name not in kept and (left_out := self._why_not(column, time)):
+                self._left_out.append(left_out)
+            elif name in exploded:
+                features.append(list_item_feature(name, column, is_item=False))
+            else:
+                features.append(infer_feature(column, label.target, kinds.get(name)))
+                if features[-1].entry["kind"] == "numeric":
+                    blanks.update(column.blanks)
+                if name not in kept and (auc := strength(column, label)) > 0.9:
+                    self._notes.append(
+                        f"{name} alone predicts the label very well ({auc:.2f}); if it is unknown at "
+                        f"request time, give --drop {name}"
+                    )
+        if not features:
+            reasons = "".join(f"; {one.column}: {one.reason}" for one in self._left_out)
+            raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
+        if blanks:
+            self._sections["missing"] = [*sorted(blanks), *USUAL]
+            self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
+        clocks = [] if time is None else clock_features(time, label.target)
+        return features + [one for one in clocks if one.entry["name"] not in self._columns]
+
+    def _named(self, name: str, option: str) -> str:
+        return find_column(self._columns, name, option).name
+
+    def _why_not(self, column: Profile, time: Times | None) -> LeftOut | None:
+        name, times = column.name, self._times.get(column.name)
+        if self._label.explode.get("columns", {}).get(name, name) != name:
+            return LeftOut(name, "explode uses this name for the shown item")
+        useless = why_useless(column, is_complete=self._sample.is_complete)
+        # A row ID may follow the label too, but "row ID" is the better explanation.
+        if (useless is None or not column.present.all()) and (leak := leak_of(column, self._label)):
+            return LeftOut(name, leak, is_leak=True)
+        if times is not None and len(column.values) > 1:
+            if time is not None and (times.us > time.us)[times.us >= 0].mean() > 0.9:
+                return LeftOut(name, "it is a time after the event", is_leak=True)
+            return LeftOut(name, "it is a time, but not the event time")
+        if useless is not None:
+            return LeftOut(name, useless)
+        if column.is_id and column.is_named(_SLATES) and column.words[-1] == "id":
+            if not self._label.explode and self._label.is_binary:
+                self._train.setdefault("metrics", {}).setdefault("impression", name)
+            return LeftOut(name, "it identifies a slate")
+        return None
+
+    def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:
+        dense = sum(one.entry["kind"] in ("numeric", "vector", "text") for one in features)
+        is_large = self._sample.records.num_rows >= _ENOUGH_FOR_LAYERS
+        if self._label.explode and is_timed and is_large:
+            self._sections["statistics"] = "auto"
+            self._reasons["statistics"] = "recent views and clicks help to rank a slate"
+            kind, reason = "deepfm", "hidden layers combine statistics"
+        elif dense and is_large:
+            kind, reason = "deepfm", "hidden layers combine numeric features"
+        elif len(features) - dense > 1:
+            kind, reason = "fm", "a factorization machine learns which IDs go together"
+        else:
+            kind, reason = "logistic", "there are no pairs of IDs to combine"
+        self._sections["model"] = {"kind": self._options.model or kind}
+        self._reasons["model"] = "as given" if self._options.model else reason
+
+    def _item(self, features: Sequence[Feature]) -> str | None:
+        if self._label.explode:
+            return str(next(iter(self._label.explode["columns"])))
+        if self._options.item is not None:
+            return self._named(self._options.item, "--item")
+        names = (one.entry["name"] for one in features if one.entry["kind"] == "categorical")
+        found = (self._columns[name] for name in names if name in self._columns)
+        return next((one.name for one in found if one.is_named(ITEM_WORDS)), None)
+
+
+def _place(column: Profile) -> bool:
+    """Sort the user first, because statistics take the first context feature for the user."""
+    return not column.is_named(USER_WORDS)

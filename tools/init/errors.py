@@ -1,0 +1,19 @@
+"""Errors in drafting a job from its data."""
+
+from __future__ import annotations
+
+from trilith.base.errors import SpecError
+
+
+class InitError(SpecError):
+    """A setting cannot be inferred from the data. The message names the option that sets it."""
+
+
+class NoLabelError(InitError):
+    """No column looks like a label, as in a log that has only positive events."""
+
+    def __str__(self) -> str:
+        return (
+            f"{super().__str__()}. A log of only positive events, such as clicks, needs sampled "
+            "negatives, which this command does not set up: see `trilith job reference negatives`"
+        )

@@ -1,0 +1,198 @@
+"""Find the columns that hold times, and choose the event time among them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.features.rows import InputRows
+from trilith.tools.init.columns import vocabulary
+from trilith.tools.init.errors import InitError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.model.arrow import Column
+    from trilith.tools.init.columns import Profile
+
+HOUR_US = 3_600_000_000
+DAY_US = 24 * HOUR_US
+# Numbers count as times only if they fall between these years.
+_EARLIEST_US, _LATEST_US = (
+    int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) * 1_000_000 for year in (1990, 2050)
+)
+_STAMPS = vocabulary("timestamp ts datetime")
+_TIMES = _STAMPS | vocabulary("time date at hour day dt t when epoch unix known start created")
+_EVENTS = _STAMPS | vocabulary("event shown impression request served")
+# Times that describe a user or an item, or that follow the event.
+_OTHER_TIMES = vocabulary(
+    "birth born dob signup registered registration joined since release released published publish "
+    "expires expiry last first known label labeled attributed conversion converted end ended updated "
+    "resolved closed"
+)
+_CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
+_DAYS = ("%d/%m/", "%m/%d/", "%d-%m-", "%m-%d-", "%d.%m.")
+_DATES = (
+    *(day + year for year in ("%Y", "%y") for day in _DAYS),
+    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%B %d, %Y", "%d %B %Y"),
+)
+_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
+_DATE_START = re.compile(r"\s*(\d\d?[-/. ]|[A-Za-z]{3,9} \d)")
+_DIGIT_PATTERNS = {8: "%y%m%d%H", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M"}
+
+
+@dataclass(frozen=True, slots=True)
+class Times:
+    """A column that holds times.
+
+    format: A unit or a strptime pattern, as in EventTimeSpec.
+    us: Each record's time in microseconds since 1970, or -1 if it is invalid.
+    rival: Another pattern that fits equally well, but gives other times.
+    """
+
+    column: Profile
+    format: str
+    us: I64
+    rival: str | None = None
+
+    @property
+    def valid(self) -> I64:
+        return self.us[self.us >= 0]
+
+    @property
+    def is_calendar(self) -> bool:
+        """Whether the values are dates, as opposed to seconds since the log began."""
+        return bool(np.median(self.valid) >= _EARLIEST_US)
+
+    @property
+    def span_us(self) -> int:
+        first, last = np.quantile(self.valid, [0.001, 0.999])
+        return int(last - first)
+
+    @property
+    def in_order(self) -> float:
+        """The share of records that are not older than the previous record."""
+        return float((np.diff(self.valid) >= 0).mean()) if len(self.valid) > 1 else 1.0
+
+    @property
+    def section(self) -> dict[str, str]:
+        """The job's `event_time` section."""
+        key = "format" if "%" in self.format else "unit"
+        return {"column": self.column.name} | ({} if self.format == "auto" else {key: self.format})
+
+
+def times_in(
+    column: Profile, *, is_certain: bool = False, given: str | None = None
+) -> Times | None:
+    """Parse a column as times. Return None if it holds something else.
+
+    is_certain: Whether the user says that the column holds times. given: The user's unit or pattern.
+    """
+    if not column.values or column.is_typed_list:
+        return None
+    found = []
+    head = pa.array(column.values[:20], pa.string())
+    for form in [given] if given else _formats(column, is_certain=is_certain):
+        if not pt.is_temporal(column.column.type) and (_parsed(head, form) >= 0).mean() < 0.5:
+            continue
+        times = Times(column, form, _parsed(column.column, form))
+        if len(times.valid) < 0.9 * column.present.sum():
+            continue
+        is_plausible = _EARLIEST_US <= np.median(times.valid) < _LATEST_US
+        if given or form == "s" or column.numbers is None or is_plausible:
+            found.append(times)
+            if column.numbers is not None or form == "auto":
+                break
+    if not found:
+        return None
+    # 01/02/2024 is ambiguous, unless only one reading fits all values or puts the records in order.
+    found.sort(key=lambda one: (-len(one.valid), one.in_order < 1))
+    best = found[0]
+    for other in found[1:]:
+        is_as_good = (len(other.valid), other.in_order < 1) == (len(best.valid), best.in_order < 1)
+        if is_as_good and (other.us != best.us).any():
+            return Times(column, best.format, best.us, other.format)
+    return best
+
+
+def choose_event_time(candidates: Sequence[Times]) -> Times | None:
+    """Return the time at which the records' events happened, or None if no column seems to hold it."""
+    usable = [
+        one
+        for one in candidates
+        if len(one.valid) >= 0.9 * len(one.us)
+        and (one.in_order > 0.99 or not one.column.has_word(_OTHER_TIMES))
+    ]
+    most = max((len(one.column.values) for one in usable), default=0)
+    return max(
+        usable,
+        key=lambda one: (
+            not one.column.has_word(_OTHER_TIMES),
+            one.is_calendar,
+            len(one.column.values) > 0.01 * most,
+            one.column.has_word(_EVENTS),
+            one.in_order > 0.99,
+            len(one.column.values) > 0.8 * most,
+            # A label becomes known after its event.
+            -np.median(one.valid),
+        ),
+        default=None,
+    )
+
+
+def check_unambiguous(times: Times) -> None:
+    """Raise InitError if the day and the month could be swapped."""
+    if times.rival is not None:
+        raise InitError(
+            f"the dates in {times.column.name}, such as {times.column.values[0]}, are ambiguous; give "
+            f"--time-format '{times.format}' or --time-format '{times.rival}'"
+        )
+
+
+def needs_sorting(times: Times, file_of: I64, *, is_complete: bool) -> bool:
+    """Return whether any file is out of time order. Large files may be slightly out of order."""
+    late = 0
+    for file in np.unique(file_of):
+        own = times.us[(file_of == file) & (times.us >= 0)]
+        late += int((np.maximum.accumulate(own) - own > (0 if is_complete else HOUR_US)).sum())
+    return late > (0 if is_complete else 0.01 * len(file_of))
+
+
+def _formats(column: Profile, *, is_certain: bool) -> list[str]:
+    numbers = column.numbers
+    if numbers is None:
+        has_dates = any(map(_DATE_START.match, column.values[:20]))
+        return ["auto", *_PATTERNS] if has_dates else ["auto"]
+    is_named = is_certain or (column.has_word(_TIMES) and not column.is_id)
+    is_stamp = is_certain or (column.has_word(_STAMPS) and not column.is_id)
+    steps = np.diff(numbers[~np.isnan(numbers)])
+    is_rising = len(steps) > 0 and (steps >= 0).mean() > 0.99
+    low, high = np.nanquantile(numbers, [0.01, 0.99])
+    is_narrow = low > 1e8 and high < 1.5 * low and (is_rising or len(column.values) > 20)
+    if not is_named and (column.is_id or not is_narrow):
+        return []
+    pattern = _DIGIT_PATTERNS.get(len(column.values[0]))
+    formats = [pattern, "auto"] if pattern and len(column.values[0]) > 8 else ["auto"]
+    formats += [pattern] if pattern else []
+    if (is_stamp or column.has_word(vocabulary("date at"))) and 32_000 < low <= high < min(
+        55_000, low + 7_000
+    ):
+        formats.append("excel")
+    if is_stamp or (column.words == ("time",) and is_rising):
+        formats.append("s")
+    return formats
+
+
+def _parsed(column: Column, form: str) -> I64:
+    rows = InputRows(pa.RecordBatch.from_arrays([column], names=["time"]), np.empty(0, np.int64))
+    times = EventTimeSpec("time", form).extract(rows).copy()
+    times[list(rows.rejections)] = -1
+    return times

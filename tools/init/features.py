@@ -1,0 +1,178 @@
+"""Infer the kind of feature that each column becomes."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow.types as pt
+
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect, ranks, vocabulary
+from trilith.tools.init.event_time import DAY_US, HOUR_US
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64
+    from trilith.tools.init.columns import Profile
+    from trilith.tools.init.event_time import Times
+
+KINDS = ("categorical", "numeric", "multi_valued", "text")
+_QUANTITIES = vocabulary(
+    "count counts cnt num n total sum age price cost amount days minutes seconds hours ms duration length "
+    "size distance score rate ratio views clicks visits quantity qty income balance weight height i"
+)
+_CATEGORIES = vocabulary(
+    "type category cat class group country region city device os app channel brand"
+)
+_POSITIONS = vocabulary("position pos slot")
+# An integer column with at most this many values is treated as categorical.
+_FEW = 24
+
+
+@dataclass(frozen=True, slots=True)
+class Feature:
+    """An entry of the job's `features`, and the reason for its kind."""
+
+    entry: dict[str, Any]
+    reason: str
+
+
+def why_useless(column: Profile, *, is_complete: bool) -> str | None:
+    """Return why a column cannot help a model, or None if it may. `is_complete` describes the sample."""
+    if column.is_nested:
+        return "it holds objects"
+    if column.is_typed_list:
+        return None if any(column.lists) else "it has no plain values"
+    count, distinct = int(column.present.sum()), len(column.values)
+    if not distinct:
+        return "it is empty"
+    if distinct == 1 and column.present.all():
+        return "it is constant"
+    if column.has_word(vocabulary("propensity pscore")):
+        return "it describes the logging policy, not the request"
+    # IDs that recur in a large file may hardly repeat in a sample of it.
+    if (
+        distinct < (0.95 if is_complete else 0.998) * count
+        or count < 10
+        or column.is_named(USER_WORDS | ITEM_WORDS)
+    ):
+        return None
+    numbers = column.numbers
+    if numbers is None:
+        return None if column.is_list or _is_prose(column) else "it is a row ID"
+    numbers = numbers[~np.isnan(numbers)]
+    is_counter = (np.diff(numbers) > 0).mean() > 0.95 or np.ptp(numbers) < 1.01 * count
+    if column.is_id or ((numbers % 1 == 0).all() and (is_counter or np.median(numbers) > 1e12)):
+        return "it is a row ID"
+    return None
+
+
+def infer_feature(column: Profile, target: F64 | None, kind: str | None = None) -> Feature:
+    """Return the feature for a column. `target` holds the labels, and `kind` overrides the inferred kind."""
+    reason = "as given"
+    if kind is None:
+        kind, reason = _kind(column, target)
+    entry: dict[str, Any] = {"name": column.name, "kind": kind}
+    if re.search(r"[{}@]", column.name) or len(column.name) > 100:
+        entry |= {"name": "_".join(column.words)[:100] or "feature", "column": column.name}
+    numbers = column.numbers
+    if kind == "multi_valued":
+        separator = column.list_separator if column.is_list else " "
+        entry |= ({} if separator is None else {"separator": separator}) | {"pooling": "mean"}
+    elif kind == "vector":
+        entry["size"] = max(map(len, column.lists))
+    elif kind == "numeric" and numbers is not None and _is_skewed(numbers[~np.isnan(numbers)]):
+        entry["transform"] = "signed_log1p"
+    elif kind == "categorical" and numbers is not None and column.is_named(_POSITIONS):
+        entry["in_requests"] = int(np.nanmin(numbers))
+        reason = "a position; requests score all candidates at the top"
+    return Feature(entry, reason)
+
+
+def list_item_feature(name: str, column: Profile, *, is_item: bool) -> Feature:
+    """Return the feature for a list that `explode` splits into one value for each example."""
+    if is_item:
+        return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
+    is_number = _has_fractions(column) or (
+        column.has_word(_QUANTITIES) and all(one.isdecimal() for row in column.lists for one in row)
+    )
+    entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
+    return Feature(entry, "one value for each item")
+
+
+def clock_features(times: Times, target: F64 | None) -> list[Feature]:
+    """Return features for the hour and the weekday, if the label depends on them in the sample."""
+    if target is None or not times.is_calendar:
+        return []
+    known = (times.us >= 0) & ~np.isnan(target)
+    found = []
+    for kind, step_us, period in (("hour_of_day", HOUR_US, 24), ("day_of_week", DAY_US, 7)):
+        explained, z = effect(times.us[known] // step_us % period, target[known])
+        if times.span_us >= 2 * step_us * period and z > 5 and explained > 0.003:
+            found.append(Feature({"name": kind, "kind": kind}, "the label varies with it"))
+    return found
+
+
+def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
+    distinct = f"{len(column.values):,} values"
+    if column.is_list:
+        sizes = {len(one) for one in column.lists if one}
+        if len(sizes) == 1 and _has_fractions(column) and column.list_separator is None:
+            return "vector", "lists of numbers of one length"
+        return "multi_valued", "lists"
+    numbers = column.numbers
+    if numbers is None:
+        if _is_prose(column):
+            return "multi_valued", "text, split into words (kind: text uses a sentence encoder)"
+        return "categorical", distinct
+    if column.is_id or any(re.fullmatch(r"0\d+", one) for one in column.values[:1_000]):
+        return "categorical", f"IDs, {distinct}"
+    given = numbers[~np.isnan(numbers)]
+    spread = f"from {given.min():g} to {given.max():g}"
+    if (given % 1 != 0).any() or pt.is_duration(column.column.type):
+        return "numeric", f"numbers {spread}"
+    if column.has_word(_QUANTITIES) and len(column.values) > 2:
+        return "numeric", f"quantities {spread}"
+    if len(column.values) <= _FEW or column.has_word(_CATEGORIES):
+        return "categorical", distinct
+    if _are_codes(numbers, target):
+        return "categorical", f"integers that behave like IDs, {distinct}"
+    return "numeric", f"integers {spread}"
+
+
+def _are_codes(numbers: F64, target: F64 | None) -> bool:
+    """Return whether neighboring integers are unrelated, in their frequency or in their mean label."""
+    known = ~np.isnan(numbers)
+    values, counts = np.unique(numbers[known], return_counts=True)
+    # For a smooth distribution, each term is chi-squared with a median of 0.45.
+    if np.median(np.diff(counts) ** 2 / (counts[1:] + counts[:-1])) > 2:
+        return True
+    if values[0] >= 10_000 and np.median(np.diff(values)) > 10 and counts.mean() > 3:
+        return True
+    if target is None:
+        return False
+    known &= ~np.isnan(target)
+    if not known.any():
+        return False
+    bins = np.unique((ranks(numbers[known]) * 16).astype(np.int64), return_inverse=True)[1]
+    residuals = target[known] - (np.bincount(bins, target[known]) / np.bincount(bins))[bins]
+    explained, z = effect(numbers[known].astype(np.int64), residuals)
+    return z > 5 and explained > 0.01
+
+
+def _has_fractions(column: Profile) -> bool:
+    values = [one for row in column.lists[:200] for one in row]
+    is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", one) for one in values)
+    return is_numeric and any("." in one for one in values)
+
+
+def _is_prose(column: Profile) -> bool:
+    words = np.mean([len(one.split()) for one in column.values[:1_000]])
+    return bool(words >= 3 and len(column.values) > 0.2 * column.present.sum())
+
+
+def _is_skewed(numbers: F64) -> bool:
+    low, median, high = np.quantile(numbers, [0.25, 0.5, 0.75])
+    largest = np.abs(numbers).max()
+    return bool(largest > 1e9 or (largest > 20 and numbers.max() - median > 8 * (high - low)))

@@ -1,0 +1,250 @@
+"""Write a drafted job as a short, commented job file."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+from dataclasses import replace
+from itertools import count, groupby
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.redaction import printable_url
+from trilith.serving.server.impressions import ITEM, RESERVED
+from trilith.tools.init.draft import LeftOut
+from trilith.tools.init.errors import InitError
+from trilith.tools.init.label import LABELS, is_outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.tools.init.draft import Draft
+    from trilith.tools.init.features import Feature
+
+_PLAIN = re.compile(r"[A-Za-z_/][\w./-]*|\.\./[\w./-]*|\d+[dhms]", re.ASCII)
+_KEYWORDS = frozenset({"true", "false", "null"})
+_NUMBERED = re.compile(r"(.*?)([1-9]\d*|0)")
+_ORDER = (
+    ("source", "stages", "event_time", "explode", "label", "missing"),
+    ("features",),
+    ("statistics", "model", "train"),
+    ("serve", "events", "join"),
+    ("store",),
+)
+_CLICKS = frozenset({"click", "clicked", "clk", "isclick"})
+_COMMENT_AT, _WIDTH = 48, 110
+
+
+def job_name(data: str, folder: Path, *, online: bool) -> str:
+    """Derive a job name from the path of its data. The name has no store in `folder` yet."""
+    parts = [one.partition(".")[0] for one in PurePosixPath(printable_url(data)).parts]
+    words = (re.sub(r"[^A-Za-z0-9]+", "-", one).strip("-")[:60] for one in reversed(parts))
+    stem = next(filter(None, words), "model") + ("-online" if online else "")
+    names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
+    return next(name for name in names if not (folder / store_of(name)).exists())
+
+
+def store_of(name: str) -> str:
+    """Return the path of a job's store, relative to the job file."""
+    return f"runs/{name}/store"
+
+
+def placed(draft: Draft, data: str, folder: Path, name: str) -> Draft:
+    """Add the paths of the data and of the store, for a job file in `folder`."""
+    path = data
+    if "://" not in data and not Path(data).is_absolute():
+        path = os.path.relpath(Path(data).absolute(), folder.resolve())
+    # The job file and its store must not be read as data.
+    if draft.sample.pattern and folder.resolve().is_relative_to(Path(data).resolve()):
+        path = str(PurePosixPath(path, draft.sample.pattern))
+    source = draft.sections["source"]
+    sections = draft.sections | {
+        "source": {"format": source["format"], "path": path} | source,
+        "store": {"url": store_of(name)},
+    }
+    reason = "checkpoints; a later run resumes from them"
+    return replace(draft, sections=sections, reasons=draft.reasons | {"store": reason})
+
+
+def closed_loop(draft: Draft, name: str, window: str) -> Draft:
+    """Turn a placed draft into a job that serves, joins feedback within `window`, and trains on it.
+
+    The job starts from the data if that has the columns of the joined examples and a calendar time.
+    """
+    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
+    features, left_out = [], list(draft.left_out)
+    for one in draft.features:
+        column = one.entry.get("column", one.entry["name"])
+        if column in RESERVED or (column == ITEM != draft.item):
+            left_out.append(LeftOut(column, "the impression log reserves this name"))
+        else:
+            features.append(one)
+    if not features:
+        raise InitError("the impression log reserves the names of all features; rename the columns")
+    label, joined, explanation = _joined_label(draft, window)
+    # Feedback without an action is a click.
+    is_click = "value" not in joined and is_outcome(draft.label.column, LABELS | _CLICKS)
+    joined = {"action": "click" if is_click else label["column"], **joined}
+    join: dict[str, Any] = {"labels": {label["column"]: joined}}
+    train = {key: value for key, value in sections.get("train", {}).items() if key != "metrics"}
+    reasons["join"] = explanation
+    if "value" in joined:
+        train["max_unusable"] = None
+        reasons["train"] = "impressions without feedback have no label, and are skipped"
+    if draft.is_timed and not draft.label.explode:
+        sections["stages"] = {"history": sections["source"]}
+        reasons["stages"] = "train on the data first"
+    else:
+        why = "lists slates" if draft.label.explode else "has no dates"
+        notes.append(
+            f"the data {why}, so the loop starts untrained; to warm-start it, train a job written "
+            "without --online, and pass its store to `trilith serve --init-from`"
+        )
+        for key in ("explode", "event_time", "label"):
+            sections.pop(key, None)
+            reasons.pop(key, None)
+        if "value" not in joined:
+            label = {"column": label["column"], "loss": "fake_negative_weighted"}
+            join["policy"] = "fake_negatives"
+            reasons["join"] = f"train at once; feedback counts for {window}"
+    events = f"runs/{name}/events"
+    sections |= {
+        "source": {"format": "log", "path": f"{events}/examples"},
+        "label": label,
+        "train": train,
+        "serve": {
+            "listen": "127.0.0.1:8500",
+            "http": "127.0.0.1:8080",
+            "impressions": {} if draft.item is None else {"item": draft.item},
+        },
+        "events": {"path": events, "listen": "127.0.0.1:8600"},
+        "join": join,
+    }
+    reasons |= {
+        "source": "the joined examples",
+        "serve": "log each scored candidate as an impression",
+        "events": "impressions, feedback and examples",
+    }
+    if draft.item is None:
+        notes.append("feedback identifies a candidate by its position; give --item to use a column")
+    return replace(
+        draft, sections=sections, reasons=reasons, features=features, left_out=left_out, notes=notes
+    )
+
+
+def _joined_label(draft: Draft, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
+    """Return a label that fits both the data and the joined examples, its `join` entry, and a comment."""
+    label = dict(draft.label.section or {"column": "click"})
+    if label["column"] in (*RESERVED, ITEM):
+        raise InitError(f"the impression log reserves the name {label['column']}; rename the label")
+    waits = f"each impression waits {window} for feedback"
+    rule = label.get("positive_if", "")
+    sign, values = re.findall(r"^\s*(==|!=|not\s+in\b|in\b|)\s*\[?(.*?)\]?\s*$", rule)[0]
+    is_numeric = draft.label.column.numbers is not None and values != '""'
+    if not draft.label.is_binary or (is_numeric and rule.replace(" ", "") not in ("", ">0", "==1")):
+        return label, {"window": window, "value": "last"}, f"{waits} with a value"
+    if sign and not is_numeric:  # the joiner writes 1 and 0
+        is_listed = sign in ("==", "in")
+        label["positive_if"] = f"in [{values}, 1]" if is_listed else f"not in [{values}, 0]"
+    return label, {"window": window}, waits
+
+
+def feedback_example(draft: Draft) -> str:
+    """Return a command that sends feedback to a closed-loop job."""
+    [joined] = draft.sections["join"]["labels"].values()
+    item = "POSITION" if draft.item is None else draft.item.upper()
+    body = {"request_id": "REQUEST_ID", "item": item, "action": joined["action"]}
+    body |= {"value": 5} if "value" in joined else {}
+    return f"curl {draft.sections['serve']['http']}/v1/feedback -d {shlex.quote(json.dumps(body))}"
+
+
+def job_text(draft: Draft, name: str, file: str) -> str:
+    """Return the job file of a placed draft. `file` is its name, for the first comment."""
+    command = "serve" if "join" in draft.sections else "train"
+    lines = [
+        f"# Written by `trilith init`. Check the guesses, then run: trilith {command} {_one_line(file)}"
+    ]
+    if "join" in draft.sections:
+        lines.append(f"# Send feedback: {feedback_example(draft)}")
+    lines.append(f"job: {_yaml(name)}")
+    for group in _ORDER:
+        own: list[str] = []
+        for key in group:
+            if key == "features":
+                own += _feature_lines(draft)
+            elif draft.sections.get(key):
+                own += _section_lines(key, draft.sections[key], draft.reasons.get(key))
+        lines += ["", *own] if own else []
+    return "\n".join(lines) + "\n"
+
+
+def feature_runs(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], str]]:
+    """Yield each feature's entry and reason. Alike features such as C1 to C26 become one entry."""
+
+    def pattern(numbered: tuple[int, Feature]) -> object:
+        at, one = numbered
+        found = _NUMBERED.fullmatch(one.entry["name"])
+        return at if found is None else (found[1], int(found[2]) - at, one.entry | {"name": ""})
+
+    for _, group in groupby(enumerate(features), pattern):
+        run = [one for _, one in group]
+        if len(run) < 3:
+            yield from ((one.entry, one.reason) for one in run)
+            continue
+        stem, first = re.split(r"([1-9]\d*|0)$", run[0].entry["name"])[:2]
+        last = int(first) + len(run) - 1
+        yield run[0].entry | {"name": f"{stem}{{{first}..{last}}}"}, f"{len(run)} columns"
+
+
+def left_out_lines(draft: Draft) -> list[str]:
+    """Return one line for each reason to leave out columns, with the leaks first."""
+    names: dict[tuple[bool, str], list[str]] = {}
+    for one in sorted(draft.left_out, key=lambda one: not one.is_leak):
+        names.setdefault((one.is_leak, one.reason), []).append(one.column)
+    return [
+        f"{', '.join(columns)}: {'leaks the label; ' if is_leak else ''}{reason}"
+        for (is_leak, reason), columns in names.items()
+    ]
+
+
+def _feature_lines(draft: Draft) -> list[str]:
+    runs = feature_runs(draft.features)
+    return [
+        "features:",
+        *(_commented(f"  - {_yaml(entry)}", reason) for entry, reason in runs),
+        *(f"  # Left out {_one_line(line)}" for line in left_out_lines(draft)),
+    ]
+
+
+def _section_lines(key: str, value: Any, reason: str | None, indent: str = "") -> list[str]:
+    line = f"{indent}{key}: {_yaml(value)}"
+    is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
+    if is_short or not isinstance(value, dict):
+        return [_commented(line, reason)]
+    inner = (_section_lines(_yaml(name), one, None, f"{indent}  ") for name, one in value.items())
+    return [_commented(f"{indent}{key}:", reason), *(one for lines in inner for one in lines)]
+
+
+def _commented(line: str, reason: str | None) -> str:
+    return line if reason is None else f"{line:{_COMMENT_AT}}  # {_one_line(reason)}"
+
+
+def _one_line(text: str) -> str:
+    return "".join(one if one.isprintable() else " " for one in text)
+
+
+def _yaml(value: Any) -> str:
+    """Format a value in YAML's flow style."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_yaml(key)}: {_yaml(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_yaml, value)) + "]"
+    if not isinstance(value, str):
+        return json.dumps(value)
+    if _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS:
+        return value
+    if value.isprintable():
+        return "'" + value.replace("'", "''") + "'"
+    return json.dumps(value)

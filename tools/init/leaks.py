@@ -1,0 +1,156 @@
+"""Detect columns that leak the label, because their values are known only after the outcome."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect, ranks, vocabulary
+from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, is_outcome
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64, Bool
+    from trilith.tools.init.columns import Profile
+    from trilith.tools.init.label import Label
+
+# A column that explains this share of the label's variance is a copy, apart from a few errors.
+_DETERMINED = 0.93
+# A column with more values, such as a user ID, is not taken for a recoded label.
+_MOST_VALUES = 50
+# Evidence must be less likely than this to arise by chance.
+_CHANCE = 1e-5
+_ENGAGEMENT = vocabulary("dwell dwelltime scroll watchtime playtime readtime watched played spent")
+_ACTIVITIES = vocabulary("read reading watch play view stay listen engagement")
+_EXTENTS = vocabulary("time seconds secs sec s ms minutes duration ratio percentage pct")
+_REACTIONS = ACTIONS | vocabulary("comment commented forward forwarded share shared hate disliked")
+_AMOUNTS = RATINGS | vocabulary("revenue clicks conversions")
+_PAST = vocabulary(
+    "avg average mean median past prev previous prior last hist history historical total lifetime "
+    "expected estimated predicted user rate d"
+)
+
+
+def leak_of(column: Profile, label: Label) -> str | None:
+    """Return how a column leaks the label, or None if it seems to be known at request time."""
+    is_engagement = not column.has_word(_PAST) and (
+        column.has_word(_ENGAGEMENT) or (column.has_word(_ACTIVITIES) and column.has_word(_EXTENTS))
+    )
+    after = "it measures engagement after the item was shown"
+    if is_engagement and (label.target is None or "next" in column.words):
+        return after
+    if len(column.values) <= 2 and is_outcome(column, _REACTIONS):
+        return "it is another outcome of the same event"
+    if label.target is None:
+        return _slate_leak(column, label)
+    known = ~np.isnan(label.target)
+    target = label.target[known]
+    if len(np.unique(target)) < 2:
+        return None
+    if label.is_binary and (reason := _one_sided(column, target == 1, known)):
+        return reason
+    if column.is_typed_list:
+        return None
+    if _determines(column, label, known):
+        return "it determines the label"
+    if _follows_from(column, label.column):
+        return f"it is a function of {label.column.name}"
+    if is_engagement and strength(column, label) > 0.6:
+        return after
+    if is_outcome(column, _AMOUNTS) and strength(column, label) > 0.8:
+        return "it is another outcome of the same event"
+    return None
+
+
+def strength(column: Profile, label: Label) -> float:
+    """Return how well a numeric column alone ranks the labels, from 0.5 to 1. This is AUC if they are binary."""
+    if label.target is None or column.numbers is None:
+        return 0.5
+    known = ~np.isnan(label.target)
+    numbers, target = ranks(column.numbers[known]), label.target[known]
+    if not (len(target) and numbers.std() and target.std()):
+        return 0.5
+    if label.is_binary:
+        return 0.5 + abs(float(numbers[target == 1].mean() - numbers[target == 0].mean()))
+    return 0.5 + abs(float(np.corrcoef(numbers, ranks(target))[0, 1])) / 2
+
+
+def _one_sided(column: Profile, is_positive: Bool, known: Bool) -> str | None:
+    """Detect a column that has a value, other than a default such as 0, for only one class."""
+    if column.is_typed_list:
+        lengths = column.column.value_lengths()  # type: ignore[attr-defined]
+        present = lengths.fill_null(0).to_numpy() > 0
+    else:
+        present = column.present
+    is_default = [one.strip().lower() in NEGATIVE for one in column.values]
+    is_set = present & ~np.append(is_default, False).astype(np.bool_)[column.codes]
+    if column.numbers is not None:
+        is_set &= column.numbers > 0 if np.nanmin(column.numbers) == -1 else column.numbers != 0
+    if _only_for(is_set[known], is_positive, 0.02) or _only_for(present[known], is_positive, 0.02):
+        return "it is set only for positives"
+    # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
+    if _only_for(present[known], ~is_positive, 0.9):
+        return "it is set only for negatives"
+    return None
+
+
+def _only_for(is_set: Bool, is_class: Bool, coverage: float) -> bool:
+    count, rate = int(is_set.sum()), float(is_class.mean())
+    outside = int((is_set & ~is_class).sum())
+    return bool(
+        count >= coverage * is_class.sum()
+        and outside <= 0.01 * count * (1 - rate)
+        and rate**count < _CHANCE
+    )
+
+
+def _determines(column: Profile, label: Label, known: Bool) -> bool:
+    assert label.target is not None  # noqa: S101  # slates are checked separately
+    target, codes = label.target[known], column.codes[known]
+    if column.is_named(USER_WORDS | ITEM_WORDS) and len(column.values) > 2:
+        return False
+    if not label.is_binary:
+        return strength(column, label) > 0.9975 or (
+            len(column.values) <= _MOST_VALUES and _explains(codes, target, 0.995)
+        )
+    if len(column.values) <= _MOST_VALUES and _explains(codes, target, _DETERMINED):
+        return True
+    return column.numbers is not None and _separates(column.numbers[known], target == 1)
+
+
+def _explains(codes: np.ndarray, target: F64, share: float) -> bool:
+    explained, z = effect(codes, target)
+    return explained >= share and z > 5 and len(target) >= 4 * len(np.unique(codes))
+
+
+def _separates(numbers: F64, is_class: Bool) -> bool:
+    """Return whether one threshold separates a class from the rest, apart from a few errors."""
+    least = min(int(is_class.sum()), int((~is_class).sum()))
+    if least < 5:
+        return False
+    codes = np.unique(np.nan_to_num(numbers, nan=-np.inf), return_inverse=True)[1]
+    inside, outside = (np.cumsum(np.bincount(codes, side)) for side in (is_class, ~is_class))
+    errors = inside + outside[-1] - outside
+    return bool(min(errors.min(), (len(numbers) - errors).min()) <= 0.02 * least)
+
+
+def _follows_from(column: Profile, raw: Profile) -> bool:
+    """Return whether a column is computed from the label's raw values, as `liked` is from a rating."""
+    if len(raw.values) <= 2 or len(column.values) > _MOST_VALUES or not column.values:
+        return False
+    is_common = (column.codes == column.counts.argmax())[raw.present]
+    if len(raw.values) <= _MOST_VALUES:
+        return _explains(raw.codes[raw.present], is_common.astype(np.float64), 0.98)
+    return raw.numbers is not None and _separates(raw.numbers[raw.present], is_common)
+
+
+def _slate_leak(column: Profile, label: Label) -> str | None:
+    """Detect a column that repeats a slate's clicked items, or says whether there are any."""
+    if "positive_in" not in label.explode:
+        return None
+    pairs = list(zip(column.lists, label.column.lists, strict=True))
+    clicked = [(own, items) for own, items in pairs if items]
+    if sum(own[:1] == items[:1] for own, items in clicked) > 0.95 * len(clicked):
+        return "it repeats the clicked items"
+    known = np.arange(len(column.codes)) < len(pairs)
+    return _one_sided(column, np.array([bool(items) for _, items in pairs]), known)

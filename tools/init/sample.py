@@ -1,0 +1,229 @@
+"""Read a bounded sample of a file, folder, pattern or table with the readers that training uses."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from pydantic import TypeAdapter
+
+from trilith.ingest.arrow import concatenated
+from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader, path_values
+from trilith.ingest.sources.file_source import natural_key
+from trilith.ingest.sources.stored_columns import column_names
+from trilith.ingest.sources.tables.opening import open_table
+from trilith.ingest.sources.tables.source import TableSource
+from trilith.ingest.sources.unrelated_files import DataFileFinder
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
+from trilith.job.data_facts import partitions_to_sample
+from trilith.job.open_file import FORMATS, all_columns_reader
+from trilith.job.open_reader import reader_of
+from trilith.job.sources import SourceSection
+from trilith.tools.init.errors import InitError
+from trilith.tools.init.text_format import number_settings, plain_numbers, text_settings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.stream.events import EventChunk
+
+    # Yields the chunks of one file from a record on.
+    Read = Callable[[int], Iterator[EventChunk]]
+
+# Limits on the values that are kept, and on those that are parsed to reach further into a text file.
+_KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
+_KEPT_RECORDS = 130_000
+_BEYOND = 1 << 60
+_SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
+
+
+@dataclass(frozen=True, slots=True)
+class FormatOptions:
+    """Source settings that the user gave. None means that the setting is inferred."""
+
+    format: str | None = None
+    delimiter: str | None = None
+    header: bool | None = None
+    columns: Sequence[str] | None = None
+    encoding: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """Records from across the data, in file order.
+
+    source: The job's `source` section without `path`.
+    file_of: The number of each record's file.
+    is_complete: Whether the sample has all records.
+    pattern: A glob pattern that matches the data files within their folder, if there is one.
+    """
+
+    source: dict[str, Any]
+    records: pa.RecordBatch
+    file_of: I64
+    is_complete: bool
+    notes: Sequence[str] = ()
+    pattern: str | None = None
+
+
+def sample_of(path: str, options: FormatOptions) -> Sample:
+    """Infer the format of the data and sample it. Raises InitError, SourceError or SourceSpecError."""
+    if options.format not in (None, *FORMATS):
+        raise InitError(f"unknown --format {options.format}; use one of {', '.join(FORMATS)}")
+    if (table := open_table(path)) is not None:
+        names = column_names(table.schema)
+        source = TableSource(table, names)
+        parts = source.partitions()
+        reads: list[Read] = [partial(source.read, one) for one in partitions_to_sample(parts)]
+        return _sampled({"format": "parquet"}, reads, len(parts), len(names), can_seek=False)
+    files = _data_files(path)
+    by_name = {file.partition: file for file in files}
+    chosen = [by_name[name] for name in partitions_to_sample(sorted(by_name, key=natural_key))]
+    first = max(chosen, key=lambda file: file.filesystem.size(file.path) or 0)
+    settings, names = _settings(first, options)
+    notes = []
+    if unusable := [name for name, count in Counter(names).items() if count > 1 or not name]:
+        shown = ", ".join(name or "(unnamed)" for name in unusable)
+        notes.append(f"columns without a unique name are left out: {shown}")
+    names = [name for name in names if name not in unusable]
+    if not names:
+        raise InitError("the file has no named columns; give --no-header or --columns")
+    wanted = list(dict.fromkeys([*names, *path_values(first.path)]))
+    section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
+    reader = ConstantColumnsReader(reader_of(section, wanted, are_final=True), wanted)
+    alike = [one for one in chosen if one is first or _has_most(reader, one, names)]
+    reads = [partial(reader.read, one) for one in alike]
+    can_seek = settings["format"] == "parquet"
+    sample = _sampled(settings, reads, len(files), len(wanted), can_seek=can_seek)
+    if settings["format"] in ("csv", "tsv"):
+        sample = _with_plain_numbers(sample, first, section.delimiter)
+    suffix = PurePosixPath(first.path).suffix
+    pattern = (
+        f"**/*{suffix}" if suffix and all(one.path.endswith(suffix) for one in files) else None
+    )
+    return replace(sample, pattern=pattern, notes=[*notes, *sample.notes])
+
+
+def _has_most(reader: Reader, file: DataFile, names: Sequence[str]) -> bool:
+    """Return whether a file has most of the columns, unlike a table of attributes beside the log."""
+    try:
+        return len({*reader.columns(file)} & {*names}) > len(names) / 2
+    except SourceError:
+        return True  # sampling reports the error
+
+
+def _data_files(path: str) -> list[DataFile]:
+    """List the files of the most common type by size, which leaves out a README beside the data."""
+    files = DataFileFinder(path)()
+    sizes: Counter[str] = Counter()
+    for file in files[:: max(1, len(files) // 100)]:
+        sizes[file.kind] += file.filesystem.size(file.path) or 0
+    kind = sizes.most_common(1)[0][0]
+    return [file for file in files if file.kind == kind]
+
+
+def _settings(file: DataFile, options: FormatOptions) -> tuple[dict[str, Any], list[str]]:
+    with file.open() as opened:
+        kind = options.format or _SIGNATURES.get(opened.read(4))
+    settings: dict[str, Any] = {"format": kind}
+    names: list[str] = []
+    if kind not in ("parquet", "arrow"):
+        try:
+            settings, names = text_settings(
+                file,
+                kind=kind,
+                delimiter=options.delimiter,
+                header=options.header,
+                columns=options.columns,
+                encoding=options.encoding,
+            )
+        except LookupError as error:
+            if options.encoding is None:
+                raise
+            raise InitError(f"{error}; give an --encoding such as utf-8 or cp1252") from error
+    return settings, names or list(all_columns_reader(file, settings["format"]).columns(file))
+
+
+def _sampled(
+    source: dict[str, Any], reads: Sequence[Read], files: int, width: int, *, can_seek: bool
+) -> Sample:
+    kept = min(_KEPT_RECORDS, _KEPT_VALUES // width) // max(1, len(reads))
+    parsed = _PARSED_VALUES // width // max(1, len(reads))
+    chunks: list[tuple[int, EventChunk]] = []
+    is_complete, failures = len(reads) == files, []
+    for number, read in enumerate(reads):
+        own: list[EventChunk] = []
+        try:
+            is_complete &= _spread(read, kept, own) if can_seek else _thin(read, kept, parsed, own)
+        except SourceError as error:
+            failures.append(error)
+        chunks += [(number, chunk) for chunk in own]
+    rejected = Counter(one.reason for _, chunk in chunks for one in chunk.rejected)
+    notes = [
+        *map(str, failures),
+        *(f"{count:,} sampled records are invalid: {why}" for why, count in rejected.items()),
+    ]
+    chunks = [one for one in chunks if one[1].columns.num_rows]
+    if not chunks:
+        if failures:
+            raise failures[0]
+        raise InitError("; ".join(["the data has no valid records", *notes]))
+    file_of = np.concatenate([np.full(chunk.columns.num_rows, at) for at, chunk in chunks])
+    records = concatenated([chunk.columns for _, chunk in chunks])
+    return Sample(source, records, file_of, is_complete, notes)
+
+
+def _spread(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
+    """Add evenly spaced chunks of a file that stores its length. Return whether they are all of it."""
+    length = 0
+    try:
+        next(read(_BEYOND), None)
+    except CutShortError as error:
+        length = error.records
+    if length <= 8 * kept:
+        return _thin(read, kept, _BEYOND, chunks)
+    count = max(2, kept // DEFAULT_CHUNK_ROWS)
+    for begin in np.linspace(0, max(0, length - DEFAULT_CHUNK_ROWS), count).astype(int).tolist():
+        stream = read(begin)
+        with suppress(StopIteration):
+            chunks.append(next(stream))
+        close_stream(stream)
+    return False
+
+
+def _thin(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
+    """Add evenly spaced chunks of a file's first `parsed` records. Return whether they are all of it."""
+    stream, stride = read(0), 1
+    try:
+        for at, chunk in enumerate(stream):
+            if at % stride == 0:
+                chunks.append(chunk)
+                if len(chunks) > 2 and sum(one.columns.num_rows for one in chunks) > kept:
+                    del chunks[1::2]
+                    stride *= 2
+            if chunk.span.end >= parsed:
+                return False
+    finally:
+        close_stream(stream)
+    return stride == 1
+
+
+def _with_plain_numbers(sample: Sample, file: DataFile, delimiter: str) -> Sample:
+    """Infer the decimal and thousands separators, and normalize the columns that they make numeric."""
+    marks = number_settings(file, sample.records, delimiter)
+    if not marks:
+        return sample
+    return replace(
+        sample, source=sample.source | marks, records=plain_numbers(sample.records, marks)
+    )

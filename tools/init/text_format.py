@@ -1,0 +1,239 @@
+"""Infer the source settings of a text file: its encoding, format, delimiter, header and number format."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections import Counter
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.click_logs import CRITEO_COLUMNS
+from trilith.ingest.sources.content import BrokenStreamError, TextContent
+from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
+from trilith.ingest.stream.events import EventChunk
+from trilith.model.missing import USUAL
+from trilith.model.numbers import numbers_of
+from trilith.ps.stream import Span
+from trilith.tools.init.errors import InitError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ingest.sources.files import DataFile
+    from trilith.model.arrow import Column
+
+# In order of preference. Hive writes \x01.
+_DELIMITERS = ("\t", "::", ";", ",", "|", "\x01")
+_BLOCKS, _CHARS, _ROWS = 16, 1 << 20, 500
+_NUMBER = re.compile(r"[-+]?[\d.,]*\d([eE][-+]?\d+)?|\d{4}-\d\d-\d\d.*|true|false", re.IGNORECASE)
+_TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
+# An object or an array of objects, which may follow a few comments.
+_JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
+_RATINGS = ("user_id", "item_id", "rating", "timestamp")
+
+
+def text_settings(
+    file: DataFile,
+    *,
+    kind: str | None,
+    delimiter: str | None,
+    header: bool | None,
+    columns: Sequence[str] | None,
+    encoding: str | None,
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the source settings of a text file, and its column names if it is delimited.
+
+    Arguments that are None are inferred. Raises InitError, or SourceError if the file is not text.
+    """
+    text, encoding = _beginning(file, encoding)
+    if not text.strip():
+        raise InitError("the file is empty; give a file with records")
+    if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
+        return {"format": "jsonl"}, []
+    delimiter = delimiter or ("\t" if kind == "tsv" else _delimiter(text))
+    settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}
+    if delimiter not in ("\t", ","):
+        settings["delimiter"] = delimiter
+    if encoding != "utf-8":
+        settings["encoding"] = encoding
+    is_quoted = not _has_stray_quotes(text, delimiter)
+    rows = _rows(text, delimiter, quoted=is_quoted)
+    if not is_quoted:
+        settings["quote"] = None
+    elif _has_multiline_values(text, delimiter):
+        settings["newlines_in_values"] = True
+    width = _regularity(rows)[1]
+    rows = [[cell.strip(" \ufeff") for cell in row] for row in rows if len(row) == width]
+    if not rows:
+        raise InitError(f"no line contains the delimiter {delimiter!r}; give another --delimiter")
+    # A spreadsheet pads its title and group headings with empty cells.
+    start = next((at for at, row in enumerate(rows[:5]) if len({*row} - {""}) > width / 2), 0)
+    first, body = rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
+    if not (_is_header(first, body) if header is None else header):
+        settings |= {"header": False, "columns": _invented_names([first, *body])}
+    elif columns is None and all(map(_TYPED.fullmatch, first)):
+        settings["typed_header"] = True
+        first = [name.partition(":")[0] for name in first]
+    if columns is not None:
+        if len(columns) != width:
+            raise InitError(f"--columns has {len(columns)} names, but records have {width} fields")
+        settings["columns"] = list(columns)
+    return settings, settings.get("columns", first)
+
+
+def number_settings(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
+    """Return the `decimal` and `thousands` settings with which the most columns are numeric."""
+    spread = records.take(np.arange(0, len(records), max(1, len(records) // 2_000)))
+    marked = [name for name in spread.schema.names if _is_marked(spread[name])]
+    spread = spread.select(marked)
+    english = [{"thousands": ","}]
+    others = [{"decimal": ","}, *({"decimal": ",", "thousands": one} for one in ". ")]
+    choices: list[dict[str, str]] = [
+        {},
+        *(english + others if delimiter == "," else others + english),
+    ]
+    best = max(
+        choices if marked else [{}],
+        key=lambda marks: sum(map(_is_numeric, _normalized(spread, marks).columns)),
+    )
+    try:
+        NumberNormalizer(records.schema.names, NumberSeparators(**best)).check(file, records)
+    except SourceError:  # training would ask what the dot means
+        return {"decimal": "."}
+    return best
+
+
+def plain_numbers(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
+    """Rewrite the columns that are numeric with these separators as plain numbers."""
+    pairs = zip(records.columns, _normalized(records, marks).columns, strict=True)
+    columns = [plain if _is_numeric(plain) else written for written, plain in pairs]
+    return pa.RecordBatch.from_arrays(columns, names=records.schema.names)
+
+
+def _is_marked(column: Column) -> bool:
+    """Return whether a column has digits with a comma or a space between them."""
+    return bool(pc.any(pc.match_substring_regex(column, r"\d[, \x{a0}\x{202f}]\d")).as_py())
+
+
+def _normalized(records: pa.RecordBatch, marks: dict[str, str]) -> pa.RecordBatch:
+    chunk = EventChunk(Span("", 0, len(records)), np.arange(len(records)), records)
+    return NumberNormalizer(records.schema.names, NumberSeparators(**marks)).plain(chunk).columns
+
+
+def _is_numeric(column: Column) -> bool:
+    failed = numbers_of(column).unreadable
+    return failed is None or bool(failed.mean() < 0.01)
+
+
+def _beginning(file: DataFile, encoding: str | None) -> tuple[str, str]:
+    """Return the first lines of a file, and the value for `source.encoding`."""
+    blocks: list[bytes] = []
+    with TextContent(file, encoding or "utf-8") as content, suppress(BrokenStreamError):
+        blocks.extend(islice(content.blocks(), _BLOCKS))
+    data = b"".join(blocks)
+    if encoding is None and data[:200].count(0) > len(data[:200]) / 3:
+        return _beginning(file, "utf-16-le" if data[0] else "utf-16-be")
+    read_as = content.encoding
+    if encoding is None:
+        text = data.decode("utf-8", "replace")
+        invalid = text.count("\ufffd")
+        valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
+        if invalid > valid:
+            read_as = "latin-1" if "\ufffd" in data.decode("cp1252", "replace") else "cp1252"
+    text = data[:_CHARS].decode(read_as, "replace")
+    return text if len(data) <= _CHARS else text[
+        : text.rfind("\n") + 1
+    ] or text, encoding or read_as
+
+
+def _rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[str]]:
+    if quoted and len(delimiter) == 1:
+        with suppress(csv.Error):
+            reader = csv.reader(
+                io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True
+            )
+            return list(islice(filter(None, reader), _ROWS))
+    lines = (line.rstrip("\r") for line in text.split("\n", _ROWS)[:_ROWS])
+    return [line.split(delimiter) for line in lines if line]
+
+
+def _has_stray_quotes(text: str, delimiter: str) -> bool:
+    """Return whether quotes are ordinary characters, because the lines are complete records without them."""
+    if '"' not in text:
+        return False
+    rows = [line.rstrip("\r").split(delimiter) for line in text.split("\n") if line.strip()]
+    width = _regularity(rows)[1]
+    opened = [(row, cell) for row in rows for cell in row if cell.startswith('"')]
+    stray = sum(len(row) == width and not cell[1:].endswith('"') for row, cell in opened)
+    return stray > len(opened) / 2 and _regularity(rows)[0] == 1
+
+
+def _has_multiline_values(text: str, delimiter: str) -> bool:
+    if len(delimiter) > 1 or '"' not in text:
+        return False
+    rows: list[list[str]] = []
+    with suppress(csv.Error):
+        rows.extend(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True))
+    width = _regularity([row for row in rows if row])[1]
+    return any(len(row) == width and "\n" in cell for row in rows for cell in row)
+
+
+def _regularity(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
+    """Return the share of rows that have the most common number of fields, and that number."""
+    widths = Counter(len(row) for row in rows if len(row) > 1)
+    if not widths:
+        return 0.0, 1
+    width, count = widths.most_common(1)[0]
+    return count / len(rows), width
+
+
+def _delimiter(text: str) -> str:
+    for choices in (_DELIMITERS, (" ",)):
+        found = {one: _regularity(_rows(text, one)) for one in choices}
+        best = max(found, key=found.__getitem__)
+        if found[best][0] >= 0.5:
+            return best
+    raise InitError(
+        "no delimiter splits the lines into the same number of fields; give --delimiter or --format"
+    )
+
+
+def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
+    """Return whether the first row differs in kind from the rows below it."""
+    is_data = False
+    for at, cell in enumerate(first):
+        below = [row[at] for row in body if row[at]]
+        if not cell or cell in USUAL:
+            continue
+        if cell in below or _NUMBER.fullmatch(cell):
+            is_data = True
+            continue
+        is_word = cell != "NA" and any(map(str.isalpha, cell))
+        if is_word and below and all(_NUMBER.fullmatch(one) or one in USUAL for one in below):
+            return True
+    return not is_data
+
+
+def _invented_names(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Name the columns of a file without a header. Ratings and Criteo logs get their usual names."""
+    width = len(rows[0])
+    numbers = [numbers_of(pa.array(cells, pa.string())) for cells in zip(*rows, strict=True)]
+    if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:
+        is_number = [one.unreadable is None or not one.unreadable.any() for one in numbers]
+        if all(is_number[:14]) and not any(is_number[14:16]):
+            return list(CRITEO_COLUMNS)
+    if width in (3, 4):
+        ratings = numbers[2].values
+        is_rating = ((ratings >= 0) & (ratings <= 10) & (ratings % 0.5 == 0)).all()
+        has_flag = any(set(one.values) == {0, 1} for one in numbers)
+        if is_rating and not has_flag and (width == 3 or (numbers[3].values > 1e8).all()):
+            return list(_RATINGS[:width])
+    return [f"c{at + 1}" for at in range(width)]
