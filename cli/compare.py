@@ -165,7 +165,7 @@ def side_by_side(
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.sent_stream import can_be_sent
 
-    reporter.step("compiling (the first time it takes up to a minute)")
+    reporter.step("preparing the models")
     plans = [training_only(setting.plan) for setting in settings]
     learners = None
     if server is not None and all(can_be_sent(plan.source) for plan in plans):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.exit_codes import exit_codes
+from trilith.cli.exit_codes import Exit, exit_codes
 from trilith.cli.options import Plain, Quiet
 
 if TYPE_CHECKING:
@@ -32,8 +32,9 @@ def demo(
 
     Simulated visitors see the model's top-ranked items and click on some of them. The model trains on these
     impressions and clicks while it serves. It is compared with an oracle that knows the true preferences, and
-    with its own version from an hour earlier. The demo prints a summary and writes summary.json and
-    report.html.
+    with its own version from an hour earlier. Rare IDs are filtered, idle embeddings expire, and the shard is
+    killed once and restored. The demo prints a summary and writes summary.json and report.html. It exits
+    with 1 if any example was lost or applied twice.
 
     \b
     Examples:
@@ -54,6 +55,7 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
     from trilith.cli.run_setup import compile_kernels
     from trilith.cli.signals import StopOnSignal
     from trilith.cli.terminal.console import console
+    from trilith.tools.demo.findings import exactly_once
     from trilith.tools.demo.job import demo_plan
     from trilith.tools.demo.run import run_demo
     from trilith.tools.demo.summary import summarize
@@ -68,6 +70,7 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
             compile_kernels(plan, reporter)
             seen = run_demo(
                 plan,
+                Path(events),
                 seconds=seconds,
                 clock=SystemClock(),
                 stop=signals.stop,
@@ -83,7 +86,12 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
             report = _write(out, seen, summary)
         screen = console()
         screen.print(_summary_table(summary, seen.errors))
-        screen.print(f"report: {report}")
+        for table in (_findings_table(summary), _next_steps()):
+            screen.print()
+            screen.print(table)
+        screen.print(f"\nreport: {report}", soft_wrap=True)
+        if exactly_once(summary).good is False:
+            return Exit.FAILED
         return signals.exit_code
 
 
@@ -116,6 +124,34 @@ def _machine() -> str:
     from trilith.base.machine import available_cpus
 
     return f"Run on {available_cpus()} cores, Python {platform.python_version()}"
+
+
+def _findings_table(summary: Mapping[str, Number]) -> Any:
+    from rich.table import Table
+    from rich.text import Text
+
+    from trilith.tools.demo.findings import findings
+
+    marks = {None: Text(""), True: Text("ok", "green"), False: Text("FAILED", "red")}
+    table = Table(title="what the system did", title_justify="left", show_header=False, box=None)
+    table.add_column(style="dim", no_wrap=True)
+    table.add_column(max_width=80)
+    for one in findings(summary):
+        text = Text.assemble((one.value, "bold"), f": {one.note} ", marks[one.good])
+        table.add_row(one.name, text)
+    return table
+
+
+def _next_steps() -> Any:
+    from rich.table import Table
+
+    from trilith.tools.demo.findings import NEXT_STEPS
+
+    table = Table(title="what to try next", title_justify="left", show_header=False, box=None)
+    table.add_column(style="bold", no_wrap=True)
+    for row in NEXT_STEPS:
+        table.add_row(*row)
+    return table
 
 
 def _summary_table(summary: Mapping[str, Number], errors: Mapping[str, int]) -> Any:

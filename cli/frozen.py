@@ -138,18 +138,17 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
             else:
                 others = _read_parts(model.replica, addresses, config) if addresses else None
                 predictor = model.predictor(clock, others)
-                compiling = "compiling the model (the first time it takes up to a minute)"
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)
-                    reporter.step(f"waiting for the parts, then {compiling}")
+                    reporter.step("waiting for the parts")
                     ends.callback(others.close)
                     if not others.wait_reached(
                         signals.stop, reporter.notify, predictor.warm_up_model
                     ):
                         return
                 else:
-                    reporter.step(compiling)
+                    reporter.step("preparing the model")
                     unless_stopped(predictor.warm_up_model, signals.stop)
                 server = _started(predictor, config, options.listen)
                 if url := http_url(server):

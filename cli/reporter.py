@@ -20,6 +20,7 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.base.clock import SystemClock
+from trilith.base.jit.compilation import on_compile
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
@@ -40,7 +41,7 @@ _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
 class Reporter(Protocol):
-    """Prints a run's progress. Only notify() is thread-safe; call the other methods from the run's thread."""
+    """Prints a run's progress. notify() and step() are thread-safe; call progress() from the run's thread."""
 
     def notify(self, message: str) -> None:
         """Print a message that stays on the screen, such as a server's address."""
@@ -60,8 +61,22 @@ def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     """Yield a reporter on standard error: a live panel on a terminal, and log lines otherwise.
 
     TRILITH_LOG=json selects JSON lines. `plain` forces log lines. `quiet` hides progress and routine
-    messages.
+    messages. The reporter also shows when kernels are compiled.
     """
+    clock, due_s = SystemClock(), 0.0
+
+    def compiling(kernel: str) -> None:
+        nonlocal due_s
+        if clock.monotonic_s() >= due_s:
+            due_s = clock.monotonic_s() + _LINE_EVERY_S
+            reporter.step(f"compiling kernel {kernel} (the first run takes about a minute)")
+
+    with _reporter(name, plain=plain, quiet=quiet) as reporter, on_compile(compiling):
+        yield reporter
+
+
+@contextmanager
+def _reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     screen = console(stderr=True)
     if is_json() and not quiet:
         configure_logging()

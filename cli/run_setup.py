@@ -95,14 +95,11 @@ def compile_kernels(
     duty: ProcessRole = "everything",
     stop: threading.Event | None = None,
 ) -> None:
-    """Compile the job's numba kernels and show progress. Setting `stop` abandons the compilation."""
-    from trilith.base.jit.kernel_folder import is_named
+    """Load the job's numba kernels, and compile those that are not cached. Setting `stop` abandons this."""
     from trilith.job.warmup import warm_up
 
-    def notify(step: str) -> None:
-        reporter.step(step if is_named() else f"{step} (the first time it takes up to a minute)")
-
-    unless_stopped(lambda: warm_up(plan, notify, duty), stop)
+    reporter.step("preparing the model")
+    unless_stopped(lambda: warm_up(plan, duty), stop)
 
 
 def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
@@ -141,7 +138,7 @@ def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Ite
     try:
         yield
     except CompilingStoppedError:
-        sys.stderr.write(f"{name}: stopped by {signals.cause} while compiling\n")
+        sys.stderr.write(f"{name}: stopped by {signals.cause} while starting\n")
         sys.stderr.flush()
         os._exit(0 if is_done else signals.exit_code)
 

@@ -46,7 +46,7 @@ from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, Prepared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureLayout
@@ -62,20 +62,16 @@ _ROWS = 8
 _MEMORY_BYTES = 1 << 20
 
 
-def warm_up(
-    plan: Plan, on_step: Callable[[str], None] | None = None, duty: ProcessRole = "everything"
-) -> None:
+def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
     """Compile the numba kernels that a process in the role `duty` needs, or load them from the cache.
 
-    `on_step` gets progress messages. This takes up to a minute on a machine's first run, later a second.
+    This takes up to a minute on a machine's first run, later a second.
     """
-    notify = on_step or (lambda _: None)
     plan = _without_encoders(plan)
     is_alone = duty in ("everything", "training")
     specs = [replace(spec, model="warm-up") for spec in plan.shards]
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
-    notify("compiling the learner")
     client, stages = RoutingClient(shards), Stages(ManualClock())
     features, heads = plan.examples.features, 0
     learner: Learner
@@ -92,21 +88,16 @@ def warm_up(
         frozen.freeze()
         frozen.predict(select(_synthetic(layout, 0), np.arange(1)))
     if duty != "worker":
-        notify("compiling sync")
         _warm_up_sync(shards, replicas=duty != "shard")
     if plan.store is not None and (is_alone or duty == "shard"):
-        notify("compiling the store")
         blocks = [shard.seal(sealed_us=0) for shard in shards]
         _warm_up_store(specs[0], [blocks[0], shards[0].seal(sealed_us=0)])
     if is_alone or duty == "worker":
-        notify("compiling features")
         _extract_first_rows(plan)
         _warm_up_metrics(plan.train.metrics)
     if plan.open_join is not None and is_alone:
-        notify("compiling the joiner")
         _warm_up_joiner()
     if duty in ("everything", "replica"):
-        notify("compiling predictions")
         _warm_up_predictions(plan, specs)
 
 
@@ -251,3 +242,5 @@ def _warm_up_store(spec: ShardSpec, blocks: Sequence[Block]) -> None:
             [restored] = restore_shards(location, manifest, [spec])
         names = [table.name for table in spec.tables]
         restored.mark_changed({name: restored.table(name).export().fids for name in names})
+        for name in names:  # a checkpoint may also remove expired rows
+            restored.table(name).remove(np.ones(1, np.uint64))

@@ -13,10 +13,14 @@ After any failure, the worker restarts at step 1. worker.batch_loop performs ste
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ingest.sources.passes import name_in_pass
+from trilith.model.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.stream import oldest
 from trilith.worker.ledger import Ledger
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.quarantine import Quarantine
     from trilith.worker.state import WorkerState
+    from trilith.worker.step import BatchResult
+    from trilith.worker.stream.preparation import Prepared
 
 # Abandoned calls have their own deadline, usually 10 seconds.
 _SWEEP_S = 15.0
@@ -162,7 +168,7 @@ class AssignedStream:
                 first = self._doubts.pop(spans, None)
                 # Keep the first prediction: only it was made before any training on the batch.
                 learned = learned if first is None else first.learned
-            self.ledger.account(prepared, learned)
+            self.ledger.account(*_uncounted(prepared, learned, self.ledger.positions))
             self.event_ts_us = max(self.event_ts_us, int(prepared.batch.event_ts_us.max(initial=0)))
             self.batches += 1
             for span in spans if self.uneven else ():
@@ -197,6 +203,29 @@ class AssignedStream:
         for spans, outcome in list(self._doubts.items()):
             if all(span.end <= lowest.get(span.partition, 0) for span in spans):
                 self.account([outcome])
+
+
+def _uncounted(
+    prepared: Prepared, learned: BatchResult, counted: Positions
+) -> tuple[Prepared, BatchResult]:
+    """Remove the examples before the offsets `counted` from a batch's outcome.
+
+    After a shard is restored, a live stream is batched differently, so a batch may be partly counted.
+    """
+    spans, probabilities = prepared.batch.spans, learned.probabilities
+    if probabilities is None or all(one.begin >= counted.get(one.partition, 0) for one in spans):
+        return prepared, learned
+    rows = prepared.records.rows_from(counted)
+    spoilers = None if learned.spoilers is None else np.flatnonzero(np.isin(rows, learned.spoilers))
+    return (
+        replace(
+            prepared,
+            records=prepared.records.only(rows),
+            batch=select(prepared.batch, rows),
+            replayed=0,
+        ),
+        replace(learned, probabilities=probabilities[rows], spoilers=spoilers),
+    )
 
 
 def _fence(

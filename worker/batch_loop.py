@@ -26,7 +26,7 @@ from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.step import Compensation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from trilith.model.features import FeatureLayout
@@ -163,18 +163,9 @@ class BatchLoop:
         for number, batches in passes:
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
-            learner, enrichers = self._learner(client, own), self._settings.enrichers
+            learner = self.learner(client, own, alignment)
             try:
-                if alignment is not None:
-                    learner = AlignedLearner(learner, alignment)
-                if enrichers or self._settings.learns_once:
-                    learner = EnrichingLearner(learner, client, self._layout, enrichers)
-                if any(one.id_columns for one in enrichers):
-                    ready = without_lookups(batches)  # the IDs are not known yet
-                else:
-                    ready = (with_lookups if learner.needs_lookups else flattened)(
-                        batches, self._layout
-                    )
+                ready = self.readied(batches, learner)
                 if alignment is not None:
                     ready = alignment.guarded(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
@@ -182,19 +173,36 @@ class BatchLoop:
                         has_ended = self._follow(stream, ahead, learner, interruption)
                     finally:
                         is_left.set()  # before the prefetcher waits for its thread
-                is_left.clear()
             except LeftBehindError:
                 return False
             finally:
                 stream.leave(learner)
             if not has_ended:
-                return False
+                return False  # is_left stays set, so that an abandoned thread ends when its read returns
+            is_left.clear()
         if only_uneven:
             return False
         if alignment is not None:
             alignment.finish()
         stream.ledger.check_usable(has_ended=True)
         return True
+
+    def learner(
+        self, client: RoutingClient, own: Assignment, alignment: Alignment | None = None
+    ) -> Learner:
+        """Return the learner for an assignment. Only one learner may be used at a time."""
+        learner, enrichers = self._learner(client, own), self._settings.enrichers
+        if alignment is not None:
+            learner = AlignedLearner(learner, alignment)
+        if enrichers or self._settings.learns_once:
+            learner = EnrichingLearner(learner, client, self._layout, enrichers)
+        return learner
+
+    def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
+        """Yield the batches in the form that the learner takes."""
+        if any(one.id_columns for one in self._settings.enrichers):
+            return without_lookups(batches)  # the IDs are not known yet
+        return (with_lookups if learner.needs_lookups else flattened)(batches, self._layout)
 
     def _alignment(
         self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, get_args
 
+from trilith.base.jit.compilation import after_compile, is_compiling
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -23,6 +25,7 @@ class Stages:
         self.at: Stage = "wait"
         self._seconds: dict[str, float] = dict.fromkeys(get_args(Stage), 0.0)
         self._moved_s = clock.monotonic_s()
+        after_compile(self.moved)
 
     @contextmanager
     def spent_on(self, stage: Stage) -> Iterator[None]:
@@ -43,8 +46,8 @@ class Stages:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds without training progress although data was available."""
-        return max(0.0, self.clock.monotonic_s() - self._moved_s)
+        """Seconds without training progress although data was available, since the last compilation."""
+        return 0.0 if is_compiling() else max(0.0, self.clock.monotonic_s() - self._moved_s)
 
     @property
     def seconds(self) -> dict[str, float]:

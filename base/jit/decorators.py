@@ -20,6 +20,7 @@ from typing import Any, TypeVar, cast
 import numba
 
 from trilith.base import PACKAGE_ROOT
+from trilith.base.jit.compilation import listen_to_numba
 from trilith.base.jit.compile_lock import compile_under_lock
 from trilith.base.jit.kernel_folder import (
     KernelFolder,
@@ -40,6 +41,8 @@ _Fn = TypeVar("_Fn", bound=Callable[..., Any])
 # _nrt=False (missing from numba's annotations) disables reference counting, so allocations fail to compile.
 _njit: Any = partial(numba.njit, nogil=True, error_model="numpy", _nrt=False)
 _core: Any = numba.core
+
+listen_to_numba()
 
 
 @cache

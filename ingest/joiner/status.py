@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.base.jit.compilation import after_compile, is_compiling
+
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.joiner.records import JoinCounts
@@ -26,6 +28,7 @@ class JoinWatch:
     """A stall detector for the joiner, which joins impressions with user actions. Any thread may read it.
 
     The joiner stalls if a step takes too long, or if its event-time watermark stops while impressions wait.
+    Compiling a kernel is not a stall.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -36,6 +39,8 @@ class JoinWatch:
         self._watermark_us = 0
         self._moved_s: float | None = None
         self._stepped_s = self._held_back_s = 0.0
+        self._compiled_s = float("-inf")
+        after_compile(self._note_compilation)
 
     def begin(self, timeout_s: float) -> None:
         """Record that joining has started. It stalls if event time does not advance for `timeout_s`."""
@@ -56,11 +61,16 @@ class JoinWatch:
     @property
     def state(self) -> JoinStatus:
         moved_s, now_s = self._moved_s, self._clock.monotonic_s()
-        if moved_s is None:
+        if moved_s is None or is_compiling():
             return JoinStatus(self._counts, self._fault)
-        step_s, still_s = now_s - self._stepped_s, now_s - moved_s
+        step_s, still_s = (
+            now_s - max(at_s, self._compiled_s) for at_s in (self._stepped_s, moved_s)
+        )
         if step_s <= _STEP_S:
             step_s = 0.0
         if still_s <= self._timeout_s + self._held_back_s:
             still_s = 0.0
         return JoinStatus(self._counts, self._fault, max(step_s, still_s))
+
+    def _note_compilation(self) -> None:
+        self._compiled_s = self._clock.monotonic_s()

@@ -8,6 +8,7 @@ from collections import deque
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
 
+from trilith.base.jit.compilation import is_compiling, on_compile
 from trilith.ingest.stream.events import close_stream
 
 if TYPE_CHECKING:
@@ -107,18 +108,27 @@ class Prefetcher(Generic[T]):
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Drop the buffered items and stop the thread, waiting at most `close_s` for it."""
+        """Drop the buffered items and stop the thread, waiting `close_s` beyond any compilation."""
         with self._changed:
             self._closed = True
             self._ready.clear()
             self._changed.notify_all()
-        if self._thread is not threading.current_thread():
-            self._thread.join(self._close_s)
-            if self._thread.is_alive():
-                logger.warning(
-                    "a read from the source did not return within %g s; abandoning its thread",
-                    self._close_s,
-                )
+        if self._thread is not threading.current_thread() and not self._join():
+            logger.warning(
+                "a read from the source did not return within %g s; abandoning its thread",
+                self._close_s,
+            )
+
+    def _join(self) -> bool:
+        """Wait for the thread. Return False if it outlasts `close_s` in which no kernel was compiled."""
+        while True:
+            was_compiling, compiled = is_compiling(), list[str]()
+            with on_compile(compiled.append):
+                self._thread.join(self._close_s)
+            if not self._thread.is_alive():
+                return True
+            if not (was_compiling or compiled):
+                return False
 
     def _run(self) -> None:
         failure: BaseException | None = None

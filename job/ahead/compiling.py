@@ -20,9 +20,9 @@ def compile_ahead(plan: Plan | None, on_step: Callable[[str], None]) -> None:
     """Compile the numba kernels for one job, or for any job if None. `on_step` gets progress messages."""
     names = list(kernels := all_kernels())
     if plan is not None:
-        warm_up(plan, on_step)
+        warm_up(plan)
         names = [name for name in names if not name.startswith(_BY_PLAN)]
     for number, name in enumerate(names, start=1):
-        on_step(f"compiling kernel {number} of {len(names)}, {name}")
+        on_step(f"checking kernel {number} of {len(names)}, {name}")
         for signature in signatures_of(name):
             kernels[name].compile(signature)

@@ -24,7 +24,12 @@ _BLOCK_OVERHEAD_BYTES = 4096
 
 def block_bytes(block: Block) -> int:
     """Estimate a model update's memory use in bytes."""
-    total = _BLOCK_OVERHEAD_BYTES
+    return _BLOCK_OVERHEAD_BYTES + payload_bytes(block)
+
+
+def payload_bytes(block: Block) -> int:
+    """Return the size of a model update's IDs, weights and other arrays."""
+    total = 0
     for table in block.tables.values():
         for array in (table.fids, table.last_seen_s, table.weights, table.state, table.removed):
             total += array.nbytes

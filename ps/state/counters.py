@@ -162,15 +162,28 @@ def parts_of(numbers: F64) -> U32:
     return np.stack([(part & ((1 << PART_BITS) - 1)).astype(np.uint32) for part in each], axis=-1)
 
 
+def total_counts(rule: WindowedCounters, rows: F32) -> I64:
+    """Return undecayed counts, int64[n, windows, outcomes]. They are exact if the stream fits in the window."""
+    totals: I64 = _cells(rule, rows.view(np.uint32))[:, :, : rule.outcomes].sum(
+        axis=-1, dtype=np.int64
+    )
+    return totals
+
+
+def _cells(rule: WindowedCounters, words: U32 | I64) -> I64:
+    """Return the counts and sums of each window's two panes, int64[n, windows, cells, 2]."""
+    cells = words[:, TIMES + rule.outcomes + 2 : rule.width - ORDER_WORDS].astype(np.int64)
+    pairs = rule.outcomes + PARTS * len(rule.numbers)
+    return cells.reshape(len(words), len(rule.windows_s), pairs, 2)
+
+
 def decode_counters(
     rule: WindowedCounters, rows: F32, features: Features | None, now_s: int
 ) -> CounterValues:
     """Decode rows as of an event time. The stored `features` provide the label names."""
     n_outcomes, windows_s, numbers = rule.outcomes, rule.windows_s, rule.numbers
     words = np.ascontiguousarray(rows, np.float32).view(np.uint32).astype(np.int64)
-    at = TIMES + n_outcomes + 2
-    pairs = n_outcomes + PARTS * len(numbers)
-    cells = words[:, at : rule.width - ORDER_WORDS].reshape(len(words), len(windows_s), pairs, 2)
+    cells = _cells(rule, words)
     last = words[:, LAST, np.newaxis]
     panes = rule.panes
     tick = np.maximum(now_s // TICK_S + 1, last)

@@ -184,7 +184,9 @@ class Follower:
                     break
                 applied += self._replica.apply(block)
         except (BlockGapError, ForeignBlockError) as error:
-            logger.warning("%s; reloading from a base snapshot", error)
+            # A restored shard always has a new generation, and the coordinator has reported the restore.
+            level = logging.INFO if isinstance(error, ForeignBlockError) else logging.WARNING
+            logger.log(level, "%s; reloading from a base snapshot", error)
             return applied + self._start_over(shard)
         return applied
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.allocator import trim_heap
+from trilith.ps.block.log import payload_bytes
 from trilith.ps.dense_slices import join_on_read
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import (
@@ -47,6 +48,21 @@ class ReplicaStats:
     blocks_applied: int
     blocks_ignored: int
     bases_applied: int
+
+
+@dataclass(frozen=True, slots=True)
+class SyncTotals:
+    """The number of incremental updates that a replica has applied, and their total rows and bytes."""
+
+    updates: int = 0
+    rows: int = 0
+    size_bytes: int = 0
+
+    def plus(self, block: Block) -> SyncTotals:
+        rows = sum(len(table.fids) for table in block.tables.values())
+        return SyncTotals(
+            self.updates + 1, self.rows + rows, self.size_bytes + payload_bytes(block)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +113,7 @@ class Replica:
         self._applied = 0
         self._ignored = 0
         self._bases = 0
+        self.synced = SyncTotals()
         self._ready = threading.Event()
         self._when_ready: list[Callable[[], None]] = []
         self._when_changed: Callable[[ShardSet], None] | None = None
@@ -212,6 +229,8 @@ class Replica:
             became_ready = self._publish(shards.apply(self._prepare(block)))
             self._applied += 1
             self._bases += block.base
+            if not block.base:
+                self.synced = self.synced.plus(block)
             if block.ingest_us is not None and not block.base:
                 staleness_s = (self._clock.now_us() - block.ingest_us) / 1e6
                 self._window.record(staleness_s, block.shard)

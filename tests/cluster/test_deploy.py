@@ -102,7 +102,7 @@ def test_while_it_compiles_it_lives_and_is_not_ready_and_ends_when_it_is_told(
         assert "starting" in web.unchecked("/v1/predict", ASKED).error[2]
         assert health_of(listen) == "NOT_SERVING"
     ended, _, said = process.end(signal.SIGTERM)
-    assert (ended, "by SIGTERM while compiling" in said) == (code, True)
+    assert (ended, "by SIGTERM while starting" in said) == (code, True)
     assert read_leases(open_location(str(tmp_path / "store")))[-1].released
 
 

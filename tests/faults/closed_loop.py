@@ -60,6 +60,8 @@ def write_job(
         "events": {"path": "events", "listen": events},
         "serve": {"listen": serve, "impressions": {"item": "item", "top": 25}},
         "join": join,
+        "features": [{"name": "user", "kind": "categorical"}, *root["features"][1:]],
+        "tables": {},
         "store": {"url": store, "checkpoint_every": "2s"},
         "admin": {"listen": admin},
         "statistics": "auto" if counts else None,

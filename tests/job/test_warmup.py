@@ -72,9 +72,7 @@ def test_a_job_that_joins_has_the_joiner_compiled_before_it_answers(tmp_path: Pa
         "label": {"column": "click"},
     }
     plan = resolve(parse_job(job_text(**changes)), follow=True)
-    steps: list[str] = []
-    warm_up(plan, steps.append)
-    assert "compiling the joiner" in steps
+    warm_up(plan)
     kernels: Any = joining
     for name in ("set_due", "take_due", "count_due", "choose_actions"):
         assert getattr(kernels, name).signatures, name

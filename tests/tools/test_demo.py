@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +17,9 @@ from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.cluster.progress import RunProgress
 from trilith.model.batch import Batch
+from trilith.ps.state.counters import WindowedCounters
 from trilith.tools.demo.comparison import Comparison
+from trilith.tools.demo.findings import exactly_once
 from trilith.tools.demo.page import demo_page
 from trilith.tools.demo.run import DemoResult
 from trilith.tools.demo.site import ClickModel
@@ -55,18 +58,28 @@ KEYS = {
     "last_quarter_auc",
     "last_quarter_oracle_auc",
 }
+# A run shows the whole system once these are above zero.
+SHOWN = ("rows_expired", "user_rows_admitted", "records_replayed", "outage_requests", "examples")
 
 
 def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
     """Where a demo has reported, and its figures. On a busy machine it takes longer to learn anything."""
-    for seconds in (4, 15, 60):
+    for seconds in (7, 20, 60):
         out = folder / str(seconds)
         result = CliRunner().invoke(app, ["demo", "--seconds", str(seconds), "--out", str(out)])
         assert result.exit_code == 0, result.output
         summary = json.loads((out / "summary.json").read_text(encoding="utf-8"))
-        if all(summary[key] is not None for key in KEYS):
+        if all(summary[key] is not None for key in KEYS) and all(map(summary.get, SHOWN)):
             break
     assert result.output.count("  oracle ") == 2
+    for line in (
+        "Frequency filter",
+        "Expiry",
+        "Sync",
+        "shard 0 has recovered",
+        "trilith init FILE",
+    ):
+        assert line in result.output
     return out, summary
 
 
@@ -89,6 +102,42 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
     check_self_contained(html)
     assert html.count("data-chart=") >= 8
     assert "nothing was measured" not in html
+
+
+@pytest.mark.system
+def test_the_demo_filters_expires_syncs_and_survives_a_killed_shard(demo) -> None:
+    out, summary = demo
+    assert all(summary[key] > 0 for key in SHOWN)
+    assert summary["user_rows_admitted"] < summary["user_ids_seen"]
+    assert summary["bytes_per_sync"] > 8 * summary["rows_per_sync"] > 0
+    assert summary["examples_applied"] == summary["examples_logged"] == summary["examples"]
+    assert summary["views_miscounted"] == 0
+    html = (out / "report.html").read_text(encoding="utf-8")
+    assert "not measured" not in html
+    assert "Recovery from a killed shard" in html
+
+
+@pytest.mark.parametrize(
+    ("applied", "miscounted", "good"),
+    [(9, 0, True), (8, 0, False), (10, 0, False), (9, 1, False), (None, 0, True), (None, 2, False)],
+)
+def test_any_difference_from_the_log_fails_the_check(applied, miscounted, good) -> None:
+    summary = {"examples_logged": 9, "examples_applied": applied, "views_miscounted": miscounted}
+    assert exactly_once(summary).good is good
+
+
+@pytest.mark.system
+@pytest.mark.more
+def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> None:
+    """From a planted bug: the shard advances its offsets, but drops the counters of every other push."""
+    merge, calls = WindowedCounters.merge, itertools.count()
+    monkeypatch.setattr(
+        WindowedCounters,
+        "merge",
+        lambda self, rows, updates: rows if next(calls) % 2 else merge(self, rows, updates),
+    )
+    result = CliRunner().invoke(app, ["demo", "--seconds", "6", "--out", str(tmp_path)])
+    assert (result.exit_code, "FAILED" in result.output) == (1, True), result.output
 
 
 @pytest.mark.system

@@ -60,6 +60,20 @@ def test_a_repeat_is_not_counted_again(by_example: bool) -> None:
 
 
 @pytest.mark.parametrize("by_example", [False, True])
+def test_records_that_a_restored_shard_gets_in_other_batches_are_counted_once(by_example) -> None:
+    shards, seen = [make_shard()], []
+    worker = LonelyWorker(
+        shards, by_example=by_example, on_batch=lambda one, *_: seen.extend(one.places.tolist())
+    )
+    assert worker.learn(*prepared(records(0, 50))) == 50
+    shards[0] = make_shard()
+    assert worker.learn(*prepared(records(0, 30), with_rejected(records(30, 80), 60))) == 29
+    assert worker.ledger.metrics.totals().examples == 79
+    assert seen == [place for place in range(80) if place != 60]
+    assert shards[0].positions() == {"p": 80}
+
+
+@pytest.mark.parametrize("by_example", [False, True])
 def test_a_batch_that_is_not_finite_is_counted_and_reported(
     by_example: bool, tmp_path: Path
 ) -> None:

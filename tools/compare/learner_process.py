@@ -11,15 +11,18 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import sys
 import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.base.forking import serve_forks
+from trilith.base.jit.compilation import on_compile
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.base.switching import SWITCH_INTERVAL_S
@@ -63,18 +66,20 @@ _POLL_S = 0.05
 def main() -> None:
     """Run the fork server, then wait for its children."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    serve_forks(_compiled, _learn)
+    channel = ProcessChannel(socket.socket(fileno=int(sys.argv[1])))
+    serve_forks(partial(_compiled, channel), _learn, channel)
     with suppress(ChildProcessError):
         while True:  # each child exits when its own channel closes
             os.wait()
 
 
-def _compiled(message: Compile | Exception) -> Exception | None:
+def _compiled(channel: ProcessChannel, message: Compile | Exception) -> Exception | None:
     if isinstance(message, Exception):
         return portable(message)
     try:
-        for plan in message.plans:
-            warm_up(plan, duty="shard")
+        with on_compile(channel.send):
+            for plan in message.plans:
+                warm_up(plan, duty="shard")
     except Exception as error:  # noqa: BLE001  raised by the command
         return portable(error)
     names = thread_names()

@@ -10,6 +10,7 @@ import sys
 from typing import Any, Self
 
 from trilith.base.forking import start_fork_server
+from trilith.base.jit.compilation import announce
 from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.cluster.errors import RunError
 
@@ -72,6 +73,8 @@ class LearnerServer:
     def _request(self, message: object, files: list[int] | None = None) -> Any:
         try:
             self._channel.send(message, files or ())
-            return self._channel.receive()[0]
+            while isinstance(reply := self._channel.receive()[0], str):
+                announce(reply)  # the name of a kernel that the server is compiling
         except (OSError, EOFError) as error:
             raise RunError(_HAS_DIED) from error
+        return reply

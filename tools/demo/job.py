@@ -32,7 +32,8 @@ source: {format: log, path: events/examples}
 label: {column: click}
 
 features:
-  - {name: user, kind: categorical}
+  # A visit shows 25 items, so a user gets an embedding at the third visit. It expires after five idle minutes.
+  - {name: user, kind: categorical, table: users, admission: {after: 75}, ttl: 5m}
   - {name: segment, kind: categorical}
   - {name: device, kind: categorical}
   - {name: item, kind: categorical, ttl: 2h}     # an item's embedding expires after two hours unseen
@@ -41,8 +42,12 @@ features:
   - {name: hour, kind: hour_of_day}
   - {name: segment_x_category, kind: cross, of: [segment, category]}
 
-# Each item's views in the last hour. They are counted from the stream, so requests need not send them.
-statistics: {of: [item], count: [views], windows: [1h]}
+tables: {users: {admission_window: 30m}}         # older visits do not count toward admission
+
+# Each item's views in the last hour and year. They are counted from the stream, so requests need not send them.
+statistics: {of: [item], count: [views], windows: [1h, 365d]}
+
+store: {url: store, checkpoint_every: 1s}        # a killed shard is restored from here
 
 model: {kind: fm}
 

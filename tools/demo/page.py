@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.tools.demo.findings import NEXT_STEPS, findings
 from trilith.tools.demo.job import JOB_TEXT
 from trilith.tools.demo.plots import STALENESS_BAR_S, demo_plots
-from trilith.tools.report import Run, Tile, freshness_tile, run_page, shown
+from trilith.tools.report import DataTable, Run, Tile, freshness_tile, run_page, shown
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,7 +24,7 @@ AUC_GAP_BAR = 0.01
 def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> Page:
     """Build the report of a demo run. `machine` briefly describes the hardware."""
     run = Run("demo", seen.metrics, seen.final, seen.history, JOB_TEXT)
-    return run_page(
+    page = run_page(
         run,
         summary,
         title="Trilith demo",
@@ -31,9 +33,11 @@ def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> 
             "the clicks. A factorization machine trains on these events while it serves. Two minutes "
             f"of site time pass in one second. {machine}."
         ),
-        tiles=(*_tiles(summary), *freshness_tile(run)),
+        tiles=(*findings(summary), *_tiles(summary), *freshness_tile(run)),
         plots=demo_plots(seen, run),
     )
+    next_steps = DataTable("What to try next", "", ("command or file", "purpose"), NEXT_STEPS)
+    return replace(page, tables=(*page.tables, next_steps))
 
 
 def _tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
@@ -43,9 +47,9 @@ def _tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
         Tile(
             "Impressions trained on",
             shown("examples", summary["examples"]),
-            f"{summary['clicks']:,} clicks",
+            f"{summary['clicks']:,} clicks; {shown('examples_per_s', summary['examples_per_s'])} "
+            "examples per second",
         ),
-        Tile("Examples per second", shown("examples_per_s", summary["examples_per_s"])),
         Tile(
             "AUC, last quarter",
             shown("auc", summary["last_quarter_auc"]),
@@ -61,12 +65,8 @@ def _tiles(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
         Tile(
             "Predict, p99",
             shown("predict_p99_ms", summary["predict_p99_ms"]),
-            f"p50 {shown('predict_p50_ms', summary['predict_p50_ms'])}",
-        ),
-        Tile(
-            "Predict requests",
-            shown("predict_requests", summary["predict_requests"]),
-            f"{errors:,} failed",
+            f"p50 {shown('predict_p50_ms', summary['predict_p50_ms'])}; {errors:,} of "
+            f"{summary['predict_requests']:,} requests failed",
             errors == 0,
         ),
     )

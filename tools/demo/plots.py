@@ -1,12 +1,14 @@
-"""The demo's plots: model against oracle, embedding count, staleness, latency and throughput."""
+"""The demo's plots: recovery, sync, model against oracle, embeddings, staleness, latency and throughput."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.tools.demo.site import SHOWN
 from trilith.tools.demo.summary import percentile
 from trilith.tools.report import (
     SINCE_START,
@@ -40,16 +42,71 @@ _THIN = 0.2
 def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
     """Return the demo's plots in display order. `run` holds the data for the standard report plots."""
     return (
+        _recovery_plot(seen),
+        _staleness_plot(seen),
+        rows_plot(seen.history),
+        _sync_plot(seen),
         *freshness_plot(run),
         _auc_plot(seen),
         _log_loss_plot(seen),
-        rows_plot(seen.history),
-        _staleness_plot(seen),
         _latency_plot(seen.answers),
         _latency_over_time_plot(seen.answers),
         speed_plot(seen.history),
         _calibration_plot(seen),
     )
+
+
+def _recovery_plot(seen: DemoResult) -> Plot:
+    times = [progress.elapsed_s for progress in seen.history]
+    responses = np.searchsorted([response.at_s for response in seen.answers], times)
+    served = Series("impressions served", times, (responses * SHOWN).tolist(), 1)
+    trained = Series("examples trained on", times, [one.examples for one in seen.history], 0)
+    return Plot(
+        "Recovery from a killed shard",
+        "While the shard is down (shaded), the replicas keep serving and training pauses. Training then catches "
+        "up. It always trails serving, because an impression waits for its click.",
+        line_chart(
+            LineChart(
+                "Impressions served and examples trained on",
+                SINCE_START,
+                "total",
+                (served, trained),
+                from_zero=True,
+                bands=_outage(seen),
+            )
+        ),
+        ((served.name, served.color), (trained.name, trained.color)),
+    )
+
+
+def _sync_plot(seen: DemoResult) -> Plot:
+    steps = [
+        (at_s, (after.size_bytes - before.size_bytes) / (after.updates - before.updates) / 1e3)
+        for (_, before), (at_s, after) in pairwise(seen.syncs)
+        if after.updates > before.updates
+    ]
+    size = Series("kB per sync", [at_s for at_s, _ in steps], [kb for _, kb in steps], 0)
+    return Plot(
+        "Sync",
+        "Size of the model updates that a replica applies. Each update holds only the rows that changed.",
+        line_chart(
+            LineChart(
+                "Size of model updates",
+                SINCE_START,
+                "kB per sync",
+                (size,),
+                "{:.1f} kB",
+                from_zero=True,
+                bands=_outage(seen),
+            )
+        ),
+        ((size.name, size.color),),
+    )
+
+
+def _outage(seen: DemoResult) -> tuple[Band, ...]:
+    outage = seen.outage
+    return () if outage is None else (Band(outage.killed_s, outage.recovered_s, ""),)
 
 
 def _auc_plot(seen: DemoResult) -> Plot:
@@ -110,6 +167,7 @@ def _staleness_plot(seen: DemoResult) -> Plot:
                 (responded, p50, p99),
                 "{:.2f} s",
                 from_zero=True,
+                bands=_outage(seen),
                 levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
             )
         ),

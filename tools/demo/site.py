@@ -9,6 +9,7 @@ import heapq
 import threading
 from collections import Counter
 from dataclasses import dataclass
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
     from trilith.base.clock import Clock
 
+# The number of items that a visitor sees.
+SHOWN = 25
 # Splitmix64's step, 2^64 over the golden ratio.
 _GOLDEN = 0x9E3779B97F4A7C15
 # An item ID is its catalog position plus this times the number of earlier items in that position.
@@ -108,13 +111,15 @@ class Site:
         speed: float,
         per_s: float = 500.0,
         candidates: int = 50,
-        shown: int = 25,
+        shown: int = SHOWN,
         delay_s: float = 20.0,
+        one_time_share: float = 0.0,
     ) -> None:
         """Set up the site. Up to `per_s` visits a second each score `candidates` items and show the top
         `shown`.
 
-        `delay_s` is the mean event time from an impression to its click.
+        `delay_s` is the mean event time from an impression to its click. `one_time_share` is the share of
+        visits by users who never return.
         """
         self.answers: list[TimedResponse] = []
         self.errors: Counter[str] = Counter()
@@ -127,6 +132,8 @@ class Site:
         self._candidates = candidates
         self._best = shown
         self._delay_us = delay_s * 1e6
+        self._one_time_share = one_time_share
+        self._one_time_users = count(_USERS)
         self._rng = np.random.default_rng(taste.seed)
         self._began_us = clock.now_us() - round(seconds * speed * 1e6)
         self._began_s = clock.monotonic_s()
@@ -161,6 +168,8 @@ class Site:
 
     def _visit(self, now_us: int) -> None:
         user = np.array([int(self._rng.pareto(1.0) * 20) % _USERS])
+        if self._rng.uniform() < self._one_time_share:
+            user[0] = next(self._one_time_users)
         places = self._rng.choice(_PLACES, self._candidates, replace=False)
         items = self._taste.item_at(places, now_us)
         context = {

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.serving.replica.replica import SyncTotals
+
 if TYPE_CHECKING:
     from trilith.tools.demo.run import DemoResult
 
@@ -49,6 +51,42 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "quarantined": sum(final.quarantined.values()),
         "batches_dropped": final.batches_dropped,
         "elapsed_s": final.elapsed_s,
+        **_sync(seen),
+        **_outage(seen),
+        **_audit(seen),
+    }
+
+
+def _sync(seen: DemoResult) -> dict[str, Number]:
+    totals = seen.syncs[-1][1] if seen.syncs else SyncTotals()
+    return {
+        "syncs": totals.updates,
+        "rows_per_sync": totals.rows / totals.updates if totals.updates else None,
+        "bytes_per_sync": totals.size_bytes / totals.updates if totals.updates else None,
+    }
+
+
+def _outage(seen: DemoResult) -> dict[str, Number]:
+    outage = seen.outage
+    if outage is None:
+        return dict.fromkeys(("outage_s", "outage_requests", "records_replayed"))
+    return {
+        "outage_s": outage.recovered_s - outage.killed_s,
+        "outage_requests": sum(
+            outage.killed_s <= response.at_s <= outage.recovered_s for response in seen.answers
+        ),
+        "records_replayed": outage.lost_records,
+    }
+
+
+def _audit(seen: DemoResult) -> dict[str, Number]:
+    found = seen.audit
+    return {
+        "user_ids_seen": None if found is None else found.users_seen,
+        "user_rows_admitted": None if found is None else found.users_admitted,
+        "examples_logged": None if found is None else found.examples_logged,
+        "examples_applied": None if found is None else found.examples_applied,
+        "views_miscounted": None if found is None else found.views_miscounted,
     }
 
 

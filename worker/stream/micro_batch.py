@@ -170,6 +170,14 @@ class MicroBatch:
             offsets[chosen] = begin + np.searchsorted(own, at[chosen])
         return offsets
 
+    def rows_from(self, positions: Positions) -> I64:
+        """Return the rows whose records lie at or after the given offset of their partition."""
+        at = self.places - self.begin
+        first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
+        return np.flatnonzero(
+            self.offsets_of(at) >= first[0 if self.origins is None else self.origins[at]]
+        )
+
     def only(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
         chosen = np.zeros(len(self.places), np.bool_)

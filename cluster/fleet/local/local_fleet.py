@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.routing_table import Leader
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.tasks import RunTasks
+    from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
@@ -46,15 +47,23 @@ _JOIN_S = 30.0
 
 
 class LocalInstance:
-    """A shard instance whose server runs in this process and is never restarted."""
+    """A shard instance whose server runs in this process, and stops only if kill() is called."""
 
     def __init__(self, name: str, server: ShardServer) -> None:
         self.name = name
         self.port = server
+        self._killed: ShardServer | None = None
 
     @property
     def process(self) -> str | None:
-        return self.port.process
+        port = self.port
+        return None if port is self._killed else port.process
+
+    def kill(self) -> Positions:
+        """Stop the server without saving or publishing anything, and return the offsets that it had applied."""
+        self._killed = self.port
+        self.port.close()
+        return self.port.hello().positions
 
 
 class LocalWorker:
@@ -100,7 +109,7 @@ class LocalWorker:
 
 
 class LocalFleet:
-    """Runs a job's shard servers, workers and replicas in this process. Nothing is ever restarted.
+    """Runs a job's shard servers, workers and replicas in this process. Nothing restarts by itself.
 
     on_batch: Observes every trained batch. open_stream: Overrides the plan's stream.
     impressions: Appends the replicas' impressions. Set it before starting them.
@@ -144,7 +153,7 @@ class LocalFleet:
             names = [
                 f"shard-{shard}.{instance}" for instance in range(1 + self._plan.train.standbys)
             ]
-            self._instances.append(tuple(self._instance(name) for name in names))
+            self._instances.append(tuple(LocalInstance(name, self._server(name)) for name in names))
 
     def capacity_for(self, shards: int) -> str | None:
         """Return None, because local shards need no cluster capacity."""
@@ -275,6 +284,11 @@ class LocalFleet:
         """Connect to a shard's leader. Raises ShardUnavailableError if that server has been shut down."""
         return self._reach(leader.address, leader.shard, shards, leader.generation)
 
+    def restart(self, instance: LocalInstance) -> None:
+        """Replace a killed shard server with an empty one, which the coordinator then restores."""
+        instance.port = self._server(instance.name)
+        self.nudge()
+
     def stop_workers(self) -> bool:
         """Wait for the workers to exit. Return False on timeout."""
         ended = [worker.join(_JOIN_S) for worker in self._workers]
@@ -290,7 +304,7 @@ class LocalFleet:
             for instance in instances:
                 instance.port.close()
 
-    def _instance(self, name: str) -> LocalInstance:
+    def _server(self, name: str) -> ShardServer:
         store = self._plan.store
         server = ShardServer(
             name,
@@ -304,7 +318,7 @@ class LocalFleet:
         )
         server.address = name
         self._servers[name] = server
-        return LocalInstance(name, server)
+        return server
 
     def _reach(
         self, address: str, shard: int, shards: int, generation: int | None = None

@@ -356,7 +356,7 @@ class CoordinatorActor:
             with suppress(StoreUnavailableError):
                 coordinator.job.store.check()
             up = everybody - len(missing)
-            self._step = f"starting processes and compiling kernels: {up} of {everybody} are up"
+            self._step = f"starting processes: {up} of {everybody} are up (a machine's first start takes minutes)"
             for member in missing:
                 if member.is_broken:
                     raise ProcessStartError(member.name, member.fault or "its process exited")

@@ -20,7 +20,7 @@ from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
-from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.events import EventChunk, quiet_chunk
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -187,6 +187,30 @@ def test_an_idle_partition_that_does_not_answer_holds_windows_open() -> None:
     finally:
         views.is_over = clicks.is_over = True
         both.close()
+
+
+def test_closing_ends_the_reader_of_a_stream_whose_writer_has_stopped() -> None:
+    """A closed loop stops its events service first, which leaves the joiner's streams silent."""
+    is_read, has_ended = threading.Event(), threading.Event()
+
+    class Silent(LiveSource):
+        def read(self, partition, begin):
+            try:
+                while not self.is_over:
+                    is_read.set()
+                    time.sleep(0.001)
+                    yield quiet_chunk(partition, begin, is_silent=True)
+            finally:
+                has_ended.set()
+
+    source = Silent({"a": []})
+    found = inputs(ManualClock(), source)
+    assert is_read.wait(TIMEOUT_S)
+    found.close()
+    try:
+        assert has_ended.wait(TIMEOUT_S)
+    finally:
+        source.is_over = True
 
 
 def test_a_clock_that_is_ahead_does_not_end_all_windows() -> None:

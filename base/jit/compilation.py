@@ -1,0 +1,65 @@
+"""Track when numba really compiles in this process. Loading a kernel from a cache does not count.
+
+This module does not import numba, so commands can subscribe before their heavy imports.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+from weakref import WeakMethod
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+# numba compiles under a global lock, so only one thread changes this. Nested kernels follow their caller.
+_in_progress: list[str] = []
+_subscribers: list[Callable[[str], object]] = []
+_resumers: set[WeakMethod[Callable[[], None]]] = set()
+
+
+def is_compiling() -> bool:
+    """Return whether any thread is compiling a kernel, or waiting for another process to compile it."""
+    return bool(_in_progress)
+
+
+@contextmanager
+def on_compile(subscriber: Callable[[str], object]) -> Iterator[None]:
+    """Call `subscriber` with a kernel's name, in the compiling thread, whenever a compilation starts."""
+    _subscribers.append(subscriber)
+    try:
+        yield
+    finally:
+        _subscribers.remove(subscriber)
+
+
+def announce(kernel: str) -> None:
+    """Notify the subscribers of a compilation, which may run in a child process."""
+    for subscriber in _subscribers.copy():
+        subscriber(kernel)
+
+
+def after_compile(method: Callable[[], None]) -> None:
+    """Call a bound method after each compilation while its object lives, for example to reset a timeout."""
+    _resumers.add(WeakMethod(method, _resumers.discard))
+
+
+def listen_to_numba() -> None:
+    """Subscribe to numba's compilation events. Call this once."""
+    from numba.core import event
+
+    class Listener(event.Listener):
+        def on_start(self, event: Any) -> None:
+            _in_progress.append(event.data["dispatcher"].py_func.__name__)
+            if len(_in_progress) == 1:
+                announce(_in_progress[0])
+
+        def on_end(self, event: Any) -> None:
+            del event
+            if len(_in_progress) == 1:
+                for reference in _resumers.copy():
+                    if (method := reference()) is not None:
+                        method()
+            del _in_progress[-1:]
+
+    event.register("numba:compile", Listener())  # type: ignore[no-untyped-call]

@@ -1,0 +1,84 @@
+"""A real compilation is announced, and nothing else is blamed for the time that it takes."""
+
+import threading
+
+import numba
+import pytest
+
+import trilith.base.jit.decorators  # noqa: F401  it subscribes to numba
+from trilith.base.clock import ManualClock
+from trilith.base.jit.compilation import is_compiling, on_compile
+from trilith.ingest.joiner.status import JoinWatch
+from trilith.ingest.stream.prefetch import Prefetcher
+from trilith.worker.stages import Stages
+
+pytestmark = pytest.mark.system
+
+
+def compile_a_kernel():
+    @numba.njit
+    def inner(x):
+        return x + 1
+
+    @numba.njit
+    def outer(x):
+        return inner(x)
+
+    assert outer(1) == outer(1) == 2
+
+
+def test_only_the_outermost_kernel_is_announced_and_only_once():
+    seen = []
+    with on_compile(lambda name: seen.append((name, is_compiling()))):
+        compile_a_kernel()
+    assert seen == [("outer", True)]
+    assert not is_compiling()
+
+
+def test_a_failed_compilation_ends_too():
+    with pytest.raises(numba.TypingError):
+        numba.njit(lambda x: x.nothing)(1)
+    assert not is_compiling()
+
+
+def test_a_compilation_is_no_stall_of_the_worker_or_the_joiner():
+    clock = ManualClock()
+    stages, joiner, during = Stages(clock), JoinWatch(clock), []
+    joiner.begin(10.0)
+
+    def stalls():
+        return stages.stalled_s, joiner.state.stalled_s
+
+    def take_a_minute(_):
+        clock.advance_s(60.0)
+        during.append(stalls())
+
+    with on_compile(take_a_minute):
+        compile_a_kernel()
+    assert during == [(0.0, 0.0)]
+    assert stalls() == (0.0, 0.0)
+    clock.advance_s(20.0)
+    assert stalls() == (20.0, 20.0)
+
+
+def test_closing_waits_for_a_reader_that_compiles(caplog, monkeypatch):
+    has_begun, has_waited, waits = threading.Event(), threading.Event(), []
+
+    def items():
+        with on_compile(lambda _: (has_begun.set(), has_waited.wait(60))):
+            compile_a_kernel()
+        yield 1
+
+    def time_out_twice(_):
+        waits.append(1)
+        if len(waits) > 2:
+            has_waited.set()
+            join()
+
+    with Prefetcher(items()) as ahead:
+        join = ahead._thread.join
+        monkeypatch.setattr(ahead._thread, "join", time_out_twice)
+        assert has_begun.wait(60)
+    has_waited.set()
+    assert len(waits) == 3
+    assert "abandoning" not in caplog.text
