@@ -110,6 +110,7 @@ def init(
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
       trilith init clicks.csv --label clicked --online && trilith serve job.yaml
     """
+    from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url
     from trilith.cli.terminal.console import console
     from trilith.job.job_file import parse_job
@@ -151,7 +152,7 @@ def init(
         name = name or job_text.job_name(data, output.parent, online=online)
         draft = job_text.placed(draft, data, output.parent, name)
         if online:
-            draft = job_text.closed_loop(draft, name, window)
+            draft = job_text.closed_loop(draft, name, window, SystemClock().now_us())
         text = job_text.job_text(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve(job, source=NoSource())

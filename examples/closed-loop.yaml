@@ -9,6 +9,7 @@ job: closed-loop
 
 stages:                                     # train on the past first
   history: {format: csv, path: data/recipes.csv, order_by: shown_at}
+  until: '2026-03-06'                       # the history ends before this day
 source: {format: log, path: ../runs/closed-loop/events/examples}    # then on the joined examples
 event_time: {column: shown_at}
 label: {column: cooked}

@@ -114,7 +114,12 @@ class Case:
 
 def cases(before: Tree) -> list[Case]:
     """All there are. before: whose examples are run, and who begins a store that the other resumes."""
-    files = sorted((before.root / "examples").glob("*.yaml"))
+    # A closed loop has no end, and trains on what its clients send.
+    files = sorted(
+        file
+        for file in (before.root / "examples").glob("*.yaml")
+        if not re.search(r"^join:", file.read_text(encoding="utf-8"), re.MULTILINE)
+    )
     return [
         *(
             Case(f"examples/{file.name}", partial(_example, file=file), None, _lacks(file))

@@ -124,13 +124,14 @@ def test_a_closed_loop_trains_on_feedback(job):
     ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
     changes = dict.fromkeys(ports, "127.0.0.1:0") | {("join", "idle"): "1h"}
     plan = resolve(load_job(job, changes=changes), follow=True)
-    with serving(plan) as running:
+    progress = []
+    with serving(plan, on_progress=progress.append) as running:
         web = Web(running.fleet.replica_processes[0].http_url)
         # The event times are a day in the past, so later events can close the label windows.
         now_us = SystemClock().now_us() - 86_400_000_000
 
-        def scores(request_id, at_us, recipes=("new-a", "new-b")):
-            candidates = [{"recipe": one} for one in recipes]
+        def scores(request_id, at_us):
+            candidates = [{"recipe": one} for one in ("new-a", "new-b")]
             body = {"request_id": request_id, "event_ts_us": at_us, "candidates": candidates}
             response = web.ask("/v1/predict", body | {"context": {"reader": "kai"}})
             return response.body["probabilities"]
@@ -141,7 +142,7 @@ def test_a_closed_loop_trains_on_feedback(job):
             assert web.ask("/v1/feedback", body).body["records"] == len(values)
 
         if has_history:
-            until(lambda: abs(np.subtract(*scores("past", now_us, ("r01", "r14")))) > 0.01)
+            until(lambda: progress and progress[-1].examples == 240, "the history is trained on")
         for at in range(60):
             at_us = now_us + at * 60_000_000
             scores(f"r{at}", at_us)

@@ -78,7 +78,7 @@ class Draft:
     """An inferred job, without its name and paths.
 
     sections: Top-level sections of the job file. reasons: The reason for each section, by its key.
-    is_timed: Whether the event times are dates.
+    newest_us: The latest sampled event time, or None if the events have no dates.
     item: The column that identifies a candidate, if known.
     """
 
@@ -88,7 +88,7 @@ class Draft:
     features: Sequence[Feature]
     left_out: Sequence[LeftOut]
     label: Label
-    is_timed: bool
+    newest_us: int | None
     item: str | None
     notes: Sequence[str]
 
@@ -131,8 +131,8 @@ class _Drafter:
         time = self._event_time()
         self._add_label(is_timed=time is not None)
         features = self._features(time)
-        is_timed = time is not None and time.is_calendar
-        self._add_model(features, is_timed=is_timed)
+        newest_us = int(time.valid.max()) if time is not None and time.is_calendar else None
+        self._add_model(features, is_timed=newest_us is not None)
         if self._train:
             self._sections["train"] = self._train
         return Draft(
@@ -142,7 +142,7 @@ class _Drafter:
             features,
             self._left_out,
             self._label,
-            is_timed,
+            newest_us,
             self._item(features),
             self._notes,
         )

@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 from dataclasses import replace
+from datetime import UTC, datetime
 from itertools import count, groupby
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -34,6 +35,7 @@ _ORDER = (
     ("store",),
 )
 _CLICKS = frozenset({"click", "clicked", "clk", "isclick"})
+_SECOND_US = 1_000_000
 _COMMENT_AT, _WIDTH = 48, 110
 
 
@@ -68,7 +70,7 @@ def placed(draft: Draft, data: str, folder: Path, name: str) -> Draft:
     return replace(draft, sections=sections, reasons=draft.reasons | {"store": reason})
 
 
-def closed_loop(draft: Draft, name: str, window: str) -> Draft:
+def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     """Turn a placed draft into a job that serves, joins feedback within `window`, and trains on it.
 
     The job starts from the data if that has the columns of the joined examples and a calendar time.
@@ -93,8 +95,13 @@ def closed_loop(draft: Draft, name: str, window: str) -> Draft:
     if "value" in joined:
         train["max_unusable"] = None
         reasons["train"] = "impressions without feedback have no label, and are skipped"
-    if draft.is_timed and not draft.label.explode:
-        sections["stages"] = {"history": sections["source"]}
+    if draft.newest_us is not None and not draft.label.explode:
+        # The history ends before `until`, so the default would skip the events at its newest time.
+        until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
+        until = datetime.fromtimestamp(until_us // _SECOND_US, UTC).isoformat()
+        sections["stages"] = {"history": sections["source"], "until": until}
+        if draft.newest_us >= now_us:
+            notes.append("some records are dated in the future, and will be skipped")
         reasons["stages"] = "train on the data first"
     else:
         why = "lists slates" if draft.label.explode else "has no dates"
