@@ -65,7 +65,7 @@ def _recovery(summary: Mapping[str, Number]) -> Tile:
         return Tile(name, "not measured", _TOO_SHORT)
     return Tile(
         name,
-        f"{errors:,} failed",
+        f"{errors:,} errors",
         f"{summary['outage_requests']:,} requests were served during the {summary['outage_s']:.1f} s "
         f"outage; the shard was restored from its checkpoint and replayed "
         f"{summary['records_replayed']:,} records",

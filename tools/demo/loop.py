@@ -43,8 +43,8 @@ class DemoLoop(Loop):
         return self._run.fleet.replica_processes[0].replica.synced
 
     def has_unsaved_examples(self) -> bool:
-        """Return whether killing the shard now would lose some training."""
-        return self._applied() > self._saved()
+        """Return whether the shard has a checkpoint, and has trained on more records since."""
+        return 0 < self._saved() < self._applied()
 
     def kill_shard(
         self,
