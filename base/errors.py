@@ -25,6 +25,10 @@ def _revived(kind: type[PortableError], args: tuple[object, ...]) -> PortableErr
     return kind.__new__(kind, *args)
 
 
+# The public name of the root of all errors.
+TrilithError = PortableError
+
+
 class PsError(PortableError):
     """The base class of all parameter server errors."""
 

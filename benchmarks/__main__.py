@@ -44,6 +44,7 @@ NAMES = (
     "compare",
     "pytorch",
     "torch_embedding",
+    "model_object",
     "recommend",
 )
 DEADLINE_S = 300.0

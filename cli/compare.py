@@ -222,8 +222,8 @@ def _write_json(
 ) -> None:
     import json
 
-    from trilith.cli.outcome import outcome
     from trilith.cluster.errors import RunError
+    from trilith.tools.report.outcome import outcome
 
     settings = []
     for one in found.contenders:

@@ -139,8 +139,8 @@ def train_on_cluster(
     show_logs: bool,
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
-    from trilith.cli.outcome import outcome as found_of
     from trilith.cli.outcome import show_outcome
+    from trilith.tools.report.outcome import outcome as found_of
     from trilith.worker.metrics.heads import new_metrics
 
     plan = job.plan(source=False)

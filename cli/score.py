@@ -169,7 +169,9 @@ def _score(
         screen.status("opening the model", spinner="line") as status,
         _scorer(plan, checkpoint, target, clock, access) as (scorer, examples),
     ):
-        reader = ExampleReader(examples, records, clock.now_us(), scorer.newest_event_ts_us)
+        reader = ExampleReader(
+            examples, records.columns(), clock.now_us(), scorer.newest_event_ts_us, has=records.has
+        )
         for name in {*reader.answers, REJECTED}.intersection(keep):
             raise typer.BadParameter(
                 f"--keep {name} would replace the output's own column {name}; rename it in {path}"

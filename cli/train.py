@@ -142,11 +142,12 @@ def _train(
     quiet: bool,
 ) -> int:
     from trilith.base.units import Routine
-    from trilith.cli.outcome import outcome, show_outcome
+    from trilith.cli.outcome import show_outcome
     from trilith.cli.reporter import reporting
     from trilith.cli.run_setup import exit_if_compiling, local_run, started
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
+    from trilith.tools.report.outcome import outcome
 
     with StopOnSignal() as signals:
         with (

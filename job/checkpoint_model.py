@@ -75,18 +75,23 @@ def read_model(
 
     Needs memory for all weights plus one shard. Raises NoCheckpointError, IncompatibleModelError, StoreError.
     """
-    if not manifest.holds_model:
-        raise NoCheckpointError(
-            f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
-            "train the job first"
-        )
+    check_trained(location, manifest)
     plan = plan.fitted(TrainedModel(manifest.description))
-    specs = _specs_for(plan, location, manifest)
+    specs = specs_for(plan, location, manifest)
     # A replica that holds only some buckets serves rows and makes no predictions.
     make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None
     replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
     load_checkpoint(replica, plan, location, manifest, notify, buckets or ALL_BUCKETS)
     return StoredModel(plan, manifest, replica)
+
+
+def check_trained(location: Location, manifest: Manifest) -> None:
+    """Raise NoCheckpointError if a checkpoint predates the first example."""
+    if not manifest.holds_model:
+        raise NoCheckpointError(
+            f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
+            "train the job first"
+        )
 
 
 def load_checkpoint(
@@ -98,7 +103,7 @@ def load_checkpoint(
     buckets: BucketRange = ALL_BUCKETS,
 ) -> None:
     """Load a checkpoint's weights into a replica. `plan` is the job configuration from Plan.fitted()."""
-    specs = _specs_for(plan, location, manifest)
+    specs = specs_for(plan, location, manifest)
     damaged: set[str] = set()
     source = manifest
     while True:
@@ -115,7 +120,7 @@ def load_checkpoint(
             return
 
 
-def _specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
+def specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[ShardSpec, ...]:
     """Return the job's shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
     specs = plan.shards
     if len(specs) != len(manifest.shards):

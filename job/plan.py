@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from trilith.model.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard import ShardSpec
+    from trilith.ps.store.definition import Definition
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.serving_record import ModelSource
     from trilith.ps.store.settings import InitFromSection, StoreSection
@@ -64,6 +65,7 @@ class Plan:
     fit_model: Adapts the feature order and slots to a stored model.
     open_source: Reopens the source with different columns.
     follow_model: Loads another job's model as a challenger.
+    definition: The keys that concern the model, which the store keeps.
     data_notes: Returns warnings about a source's first records.
     """
 
@@ -90,6 +92,7 @@ class Plan:
     fit_model: Callable[[TrainedModel], ModelPlan] | None = None
     open_source: Callable[[ExampleSpec], Source] | None = None
     follow_model: Callable[[ModelSource], FollowedModel] | None = None
+    definition: Definition | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
 
     @property

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.job.data_notes.notes import data_notes
 from trilith.job.defaults import BY_EXAMPLE, Defaults
+from trilith.job.definition import definition_of
 from trilith.job.document import ErrorLocations
 from trilith.job.feature_slots import feature_slots
 from trilith.job.features import FidFeatureSection
@@ -48,6 +50,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
 from trilith.model.tiers import TieredModel
 from trilith.ps.optimizers import Kalman
+from trilith.ps.store.definition import Definition
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -156,6 +159,7 @@ def resolve(
         make_shards=model.make_shards,
         fit_model=fit_model,
         follow_model=partial(followed_model, resolve=resolve, host=job),
+        definition=Definition(json.dumps(definition_of(job)), str(job.code_folder)),
         data_notes=partial(data_notes, job, examples),
     )
     if spread is not None:

@@ -90,6 +90,7 @@ class Batch:
     names: The original ID strings, for features that store them.
     exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
     ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
+    is_few: Whether the stream comes in batches that are too small to estimate quantiles from.
     """
 
     size: int
@@ -104,6 +105,7 @@ class Batch:
     sampling: NegativeSampling | None = None
     exact: npt.NDArray[np.complex128] | None = None
     ranks: I64 | None = None
+    is_few: bool = False
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""

@@ -23,7 +23,7 @@ import pyarrow.types as pt
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.arrow import dictionary, filled_words, nulls, take, text_buffers
-from trilith.model.canonical import BOOLEANS, canonical_text, is_integer_text
+from trilith.model.canonical import BOOLEANS, canonical_text, is_integer_text, text_of
 from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
 from trilith.model.missing import PLACEHOLDERS, USUAL_MISSING
@@ -46,6 +46,18 @@ def fid(slot: int, identity: int | str | None) -> int:
     """
     column = pa.array([None if identity is None else str(identity)], pa.string())
     return int(column_fids(slot_prefix(f"slot {slot}", slot), column)[0])
+
+
+def identity_of(value: object) -> int | None:
+    """Return the identity of a Python value, given the usual missing values. Return None for unusual types."""
+    if type(value) is int and 0 <= value <= IDENTITY_MASK:
+        return value
+    if value is not None and not isinstance(value, str | int | float | np.integer | np.bool_):
+        return None
+    text = text_of(value) or ""
+    if not text.isascii() and not text.isprintable():
+        return None  # it may have surrogates
+    return MISSING_IDENTITY if text in USUAL_MISSING.texts else _identity(canonical_text(text))
 
 
 def slot_prefix(feature: str, slot: int) -> np.uint64:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.model.batch import Inputs
+    from trilith.model.batch import Batch, Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
@@ -43,6 +43,8 @@ SCORES: F32 = np.array(
 _SHARES = np.array([NormalDist().cdf(float(score)) for score in SCORES])
 # The number of rows sampled to estimate a batch's quantiles.
 _SAMPLE_ROWS = 1_024
+# The number of rows that small batches are collected to. The first collections are smaller, and double in size.
+_COLLECTED_ROWS = 64
 # Golden-ratio sample positions, which are evenly spread and do not alias with periodic data.
 _PLACES = np.arange(_SAMPLE_ROWS) * (math.sqrt(5) - 1) / 2 % 1
 # The growth between neighboring quantiles of a log-normal distribution with sigma 3.
@@ -63,6 +65,9 @@ class Normaliser:
         self.names = layout.normalised
         self._width = layout.dense_width
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
+        # The small batches that no update covers yet, their rows, and the rows that the last update covered.
+        self._waiting: list[F32] = []
+        self._rows = self._covered = 0
         self._level: F32 = np.empty(len(SCORES), np.float32)
 
     def dense_shapes(self) -> dict[str, DenseShape]:
@@ -79,6 +84,17 @@ class Normaliser:
                 optimizer=RunningMean(group=width, horizon=_HORIZON),
             )
         }
+
+    def update(self, batch: Batch) -> dict[str, F32]:
+        """Return a batch's update to the running quantiles. The rows of small batches are collected first."""
+        if not batch.is_few or not self.names:
+            return self.gradient(batch.dense)
+        self._waiting.append(batch.dense.copy())
+        self._rows += batch.size
+        if self._rows < min(2 * self._covered, _COLLECTED_ROWS):
+            return {QUANTILES: np.zeros((1 + len(self.names), 1 + len(SCORES)), np.float32)}
+        waiting, self._waiting, self._covered, self._rows = self._waiting, [], self._rows, 0
+        return self.gradient(np.concatenate(waiting))
 
     def gradient(self, dense: F32) -> dict[str, F32]:
         """Return the quantiles of a batch's numeric inputs, as an update to the running quantiles."""
@@ -230,7 +246,7 @@ class Normalised:
     def _scored(self, inputs: Inputs) -> Inputs:
         batch = inputs.batch
         learning = batch.labels is not None
-        self._quantiles = self._normaliser.gradient(batch.dense) if learning else {}
+        self._quantiles = self._normaliser.update(batch) if learning else {}
         dense = self._normaliser.scores(batch.dense, inputs.dense.get(QUANTILES), self._quantiles)
         if dense is batch.dense:
             return inputs

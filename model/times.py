@@ -110,6 +110,20 @@ def times_of(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I64:
     return _of_texts(column, unit, zone)
 
 
+def plain_time_us(value: object, unit: str) -> int | None:
+    """Convert whole seconds or milliseconds, or a datetime, like times_of(). Return None for other values."""
+    found = NO_TIME
+    if isinstance(value, datetime) and value == value and "%" not in unit:  # NaT
+        since = (value if value.tzinfo else value.replace(tzinfo=UTC)) - _EPOCH
+        found = since // timedelta(microseconds=1)
+    elif isinstance(value, int | float | np.integer) and value % 1 == 0 and value > _LAST_DAY:
+        # Numbers of 14 digits may spell a date.
+        by_digits = "s" if value < _AUTO[0][1] else "ms" if value < 10**13 else ""
+        if (unit := by_digits if unit == AUTO else unit) in ("s", "ms"):
+            found = int(value) * UNITS[unit][0]
+    return found if 0 <= found < LIMIT_US else None
+
+
 def times_by_pattern(column: Column, pattern: TimePattern, zone: Zone | None = None) -> I64:
     """Convert a column to times like times_of(), parsing strings with a strptime pattern."""
     if pt.is_timestamp(column.type) or pt.is_date(column.type):

@@ -12,12 +12,20 @@ from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.losses import WEIGHTED_LOGISTIC
 from trilith.ps.optimizers import GAINS, Kalman
 from trilith.ps.table.examples import NO_KALMAN_STATE, KalmanState
+from trilith.ps.table.stepper import ExampleStepper
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32
     from trilith.ps.dense import DenseStore
     from trilith.ps.messages import ExamplePush
+    from trilith.ps.progress import Progress
+    from trilith.ps.stream import Span
     from trilith.ps.table import Table
+
+# The rows to scan for expiry for each single example.
+_SCANNED_ROWS = 64
 
 
 def check_optimizer(table: Table, examples: ExamplePush) -> None:
@@ -79,6 +87,44 @@ def learn_checked(
     if examples.observed is not None:
         dense.apply(examples.observed(probabilities))
     return probabilities
+
+
+class ShardSteps:
+    """A run of single examples on a shard, which records their stream offsets only at the end.
+
+    Each step changes the shard exactly as a push of that one example would. See ExampleStepper for `example`.
+    """
+
+    def __init__(
+        self, table: Table, dense: DenseStore, progress: Progress, example: ExamplePush
+    ) -> None:
+        self._table, self._dense, self._progress = table, dense, progress
+        self._stepper = ExampleStepper(
+            table, example, dense.lend(example.dense), _beside(dense, example)
+        )
+        self.predict = self._stepper.predict
+
+    def dense_weights(self, name: str) -> F32:
+        """Return a view of a dense variable's weights."""
+        spec, words, _ = self._dense.lend(name)
+        return words[: spec.size].reshape(spec.shape)
+
+    def learn(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
+        """Train on the example, and return its prediction before that. Raises TableFullError."""
+        progress = self._progress
+        prediction = self._stepper.learn(progress.now_s(event_ts_us), progress.salt())
+        if statistics:
+            self._dense.apply(statistics)
+        progress.records += 1
+        progress.event_ts_us = max(progress.event_ts_us, event_ts_us)
+        return prediction
+
+    def finish(self, span: Span) -> None:
+        """Record the offsets of the examples, and free expired rows."""
+        count = span.end - span.begin
+        self._progress.records -= count
+        self._progress.advance((span,), 0, 0, None)
+        self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
 
 
 def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:

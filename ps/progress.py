@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import xxhash
+
 from trilith.base.errors import PositionGapError, SpecError, StaleGenerationError
 from trilith.ps.block.block import Cursor
 
@@ -46,6 +48,10 @@ class Progress:
     def now_s(self, event_ts_us: int) -> int:
         """Return the latest event time seen, including `event_ts_us`, as seconds that fit in 32 bits."""
         return min(max(self.event_ts_us, event_ts_us) // _MICROSECONDS, _LAST_SECOND)
+
+    def salt(self) -> int:
+        """Return a random seed derived from the stream offsets, so that a replay makes the same draws."""
+        return xxhash.xxh3_64_intdigest(str(self.records).encode())
 
     def is_applied(self, spans: Spans, generation: int) -> bool:
         """Return True if a batch's stream offsets were already applied, and False if they come next.

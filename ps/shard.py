@@ -8,8 +8,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import xxhash
-
 from trilith.base.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.alignment import Trained
@@ -17,7 +15,7 @@ from trilith.ps.block.header import apply_header, check_origin, filter_deltas, i
 from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
-from trilith.ps.example_push import check_optimizer, learn_checked
+from trilith.ps.example_push import ShardSteps, check_optimizer, learn_checked
 from trilith.ps.gradients import check_gradient
 from trilith.ps.handle import Done
 from trilith.ps.messages import Pulled, PushReceipt, ShardStats
@@ -112,7 +110,7 @@ class Shard:
             self.table(name).check_update(update, now_s=now_s)
         self._dense.check(push.dense)
 
-        salt = self._salt()
+        salt = self._progress.salt()
         created = rejected = 0
         for name in sorted(push.rows):
             gradients = self._current(name, push.rows[name], push.origin)
@@ -157,12 +155,16 @@ class Shard:
             self._dense,
             examples,
             now_s=now_s,
-            salt=self._salt(),
+            salt=self._progress.salt(),
             version=self._progress.pushes_applied,
         )
         self._state.apply(examples.state, now_s)
         self._advance(examples, examples.fids.size)
         return probabilities
+
+    def steps(self, example: ExamplePush) -> ShardSteps:
+        """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
+        return ShardSteps(self.table(example.table), self._dense, self._progress, example)
 
     def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
         """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
@@ -412,7 +414,3 @@ class Shard:
         """
         whole = self._export(sealed_us=0, with_overdue=False)
         return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))
-
-    def _salt(self) -> int:
-        """Return a random seed derived from the stream offsets, so that a replay makes the same draws."""
-        return xxhash.xxh3_64_intdigest(str(self._progress.records).encode())

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.checkpoint_model import StoredModel
     from trilith.job.plan import Plan
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.rows import BucketRange
 
 
@@ -42,12 +44,19 @@ def load_stored_model(
     """
     if plan.store is None:
         raise NoStoreError("reading a model")
-    store = OfflineStore.at(plan.store.url)
+    location, manifest = stored_checkpoint(plan.store.url, checkpoint, notify)
+    return read_model(plan, location, manifest, clock, notify, shared=shared, buckets=buckets)
+
+
+def stored_checkpoint(
+    url: str, checkpoint: str | None, notify: Callable[[str], None]
+) -> tuple[Location, Manifest]:
+    """Open a store and choose a checkpoint, as load_stored_model() describes. Raises StoreError."""
+    store = OfflineStore.at(url)
     if checkpoint is None and store.is_held:
         checkpoint = LAST_GOOD
         notify(
             "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
             "is used; choose another with --epoch"
         )
-    manifest = store.manifest(checkpoint)
-    return read_model(plan, store.location, manifest, clock, notify, shared=shared, buckets=buckets)
+    return store.location, store.manifest(checkpoint)

@@ -34,9 +34,10 @@ from trilith.worker.step import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
+    from trilith.model.flatten import Flat
     from trilith.model.model import Model
     from trilith.model.platt import PlattScaling
     from trilith.ps.client import RoutingClient
@@ -101,7 +102,7 @@ class ExampleLearner(SynchronousLearner):
     def _learn(self, ready: Ready) -> BatchResult:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
-        examples = self._examples_of(ready)
+        examples = self._push_of(ready)
         if (state := ready.state).updates:
             event_ts_us = max(examples.event_ts_us, state.event_ts_us)
             updates = {**examples.state, **state.updates}
@@ -124,9 +125,9 @@ class ExampleLearner(SynchronousLearner):
         finally:
             self._stages.add("compute", clock.monotonic_s() - began_s)
 
-    def _examples_of(self, ready: Ready) -> ExamplePush:
+    def _push_of(self, ready: Ready) -> ExamplePush:
         batch = ready.prepared.batch
-        quantiles = self._normaliser.gradient(batch.dense)
+        quantiles = self._normaliser.update(batch)
         dense = self._shard.pull_dense() if quantiles else {}
         return self._normalised(ready, dense, quantiles)
 
@@ -141,6 +142,10 @@ class ExampleLearner(SynchronousLearner):
     def _flat(self, ready: Ready) -> ExamplePush:
         batch = ready.prepared.batch
         flat = ready.flat or flatten(batch, self._fields)
+        return self.examples_of(batch, flat, ready.prepared.slates)
+
+    def examples_of(self, batch: Batch, flat: Flat, slates: I64 | None = None) -> ExamplePush:
+        """Return a batch as a push of examples, with its numeric inputs as they are."""
         return ExamplePush(
             spans=spans_of(batch),
             event_ts_us=int(batch.event_ts_us.max(initial=0)),
@@ -160,7 +165,7 @@ class ExampleLearner(SynchronousLearner):
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,
-            slates=ready.prepared.slates,
+            slates=slates,
             logits=np.full(batch.size, self._initial_logit) if self._initial_logit else None,
         )
 
@@ -170,9 +175,9 @@ class TieredLearner(ExampleLearner):
 
     _model: TieredModel
 
-    def _examples_of(self, ready: Ready) -> ExamplePush:
+    def _push_of(self, ready: Ready) -> ExamplePush:
         batch, dense = ready.prepared.batch, self._shard.pull_dense()
-        quantiles = self._normaliser.gradient(batch.dense)
+        quantiles = self._normaliser.update(batch)
         examples = self._normalised(ready, dense, quantiles)
         if not batch.size:
             return examples
@@ -192,7 +197,7 @@ class LayeredLearner(ExampleLearner):
     needs_lookups = True
     _model: LayeredModel
 
-    def _examples_of(self, ready: Ready) -> ExamplePush:
+    def _push_of(self, ready: Ready) -> ExamplePush:
         batch, lookups = ready.prepared.batch, ready.lookups
         if batch.size == 0:
             return self._flat(ready)

@@ -70,6 +70,7 @@ class Ledger:
         self.positions_skipped = 0
         self.positions: Positions = {}
         self.event_ts_us = self.late = self.retimed = self.repeated = 0
+        self._max_unusable = max_unusable
         self._usability = Usability(max_unusable)
         self._lateness_us = lateness_us
         self._on_batch = on_batch
@@ -138,6 +139,10 @@ class Ledger:
         self.quarantine.restore(
             replace(counted, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
+
+    def forget_unusable(self) -> None:
+        """Judge the records that follow without those that came before."""
+        self._usability = Usability(self._max_unusable)
 
     def check_usable(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""

@@ -14,6 +14,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changed_fids import changed_between
+from trilith.ps.store.definition import Definition, write_definition
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.lease_record import LeaseHolder
@@ -298,6 +299,9 @@ class CheckpointStore:
     def keep_serving(self, record: ServingRecord) -> None:
         self._lease.check()
         write_serving_record(self._location, record)
+
+    def keep_definition(self, definition: Definition) -> None:
+        write_definition(self._location, definition)
 
     def close(self) -> None:
         self._resources.close()

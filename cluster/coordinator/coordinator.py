@@ -121,6 +121,8 @@ class Coordinator:
                     fitted.start,
                 )
                 recovery = recover(plan, store, wanted, successor=successor, start=start)  # 2
+                if plan.definition is not None and not successor:
+                    store.keep_definition(plan.definition)
             except BaseException:
                 store.close()
                 raise

@@ -60,28 +60,10 @@ def make_worker(
 
     `on_batch` observes every trained batch, and `open_stream` overrides the plan's stream.
     """
-    train, unread = plan.train, ReadFailures(plan.source)
+    unread = ReadFailures(plan.source)
     return WorkerLoop(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
-        WorkerSettings(
-            metrics=train.metrics,
-            quarantine=_own_file(train.quarantine, number, workers),
-            grain=train.grain or "batch",
-            prefetch_batches=train.prefetch_batches * batches_at_once(train.batch_size),
-            staleness=staleness,
-            passes=train.passes,
-            beat_s=beat_s(workers),
-            max_unusable=train.max_unusable,
-            # The guard is needed only if there are replicas.
-            guard=plan.guard if plan.serve.replicas else None,
-            lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
-            learns_once=train.unique is not None,
-            enrichers=plan.examples.features.enrichers,
-            compensates=train.predicts,
-            batch_size=train.batch_size,
-            max_drift_s=train.max_drift_s,
-            max_wait_s=train.max_wait_s,
-        ),
+        worker_settings(plan, number, workers, staleness=staleness),
         connect=connect,
         open_stream=open_stream or partial(stream_of_plan, plan, clock, unread=unread),
         make_model=plan.make_model,
@@ -90,6 +72,30 @@ def make_worker(
         clock=clock,
         on_batch=on_batch,
         unread=unread,
+    )
+
+
+def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) -> WorkerSettings:
+    """Return the settings of worker `number` of `workers`."""
+    train = plan.train
+    return WorkerSettings(
+        metrics=train.metrics,
+        quarantine=_own_file(train.quarantine, number, workers),
+        grain=train.grain or "batch",
+        prefetch_batches=train.prefetch_batches * batches_at_once(train.batch_size),
+        staleness=staleness,
+        passes=train.passes,
+        beat_s=beat_s(workers),
+        max_unusable=train.max_unusable,
+        # The guard is needed only if there are replicas.
+        guard=plan.guard if plan.serve.replicas else None,
+        lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
+        learns_once=train.unique is not None,
+        enrichers=plan.examples.features.enrichers,
+        compensates=train.predicts,
+        batch_size=train.batch_size,
+        max_drift_s=train.max_drift_s,
+        max_wait_s=train.max_wait_s,
     )
 
 

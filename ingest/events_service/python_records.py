@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
 
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import EVENT_TIME
+from trilith.ingest.sources.json_columns import json_column
 from trilith.model.canonical import text_of
+
+if TYPE_CHECKING:
+    from trilith.ingest.arrow import ArrowArray
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -41,6 +45,12 @@ def plain_record(record: Any) -> dict[str, Any]:
                 "booleans, dates, lists or mappings of these"
             ) from error
     return found
+
+
+def values_column(name: str, values: list[Any]) -> ArrowArray:
+    """Convert Python values of any types to a column. Raises RecordsError for an unsupported type."""
+    is_plain = set(map(type, values)) <= {int, float, bool, str, type(None)}
+    return json_column(values if is_plain else plain_record({name: values})[name])
 
 
 def _plain(value: object) -> Any:

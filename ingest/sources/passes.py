@@ -6,6 +6,7 @@ Training progress is saved per partition name, so each pass uses new names to tr
 from __future__ import annotations
 
 import re
+from itertools import count
 from typing import TYPE_CHECKING
 
 from trilith.ingest.stream.events import preview
@@ -46,6 +47,11 @@ def positions_in_all_passes(positions: Mapping[str, int], passes: int) -> dict[s
         for name in positions
         if pass_of(name) == 0
     }
+
+
+def passes_done(positions: Mapping[str, int], partition: str, length: int) -> int:
+    """Return how many passes have reached the end of a partition with `length` offsets."""
+    return next(n for n in count() if positions.get(name_in_pass(partition, n), -1) < length)
 
 
 def skips_in_pass(skips: Skips, number: int) -> Skips:

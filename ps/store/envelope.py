@@ -33,6 +33,7 @@ class FileKind(IntEnum):
     MANIFEST = 3
     SNAPSHOT = 4
     SERVING = 5
+    DEFINITION = 6
 
 
 def seal_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -6,6 +6,7 @@ blocks/shard-0003/e000000000042-g000002.block
 bases/shard-0003/e000000000042-g000002.base
 commits/e000000000042-g000002.commit           a checkpoint's manifest, written last
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
+model.definition                               the job keys that concern the model
 serving.models                                 the models to serve, if the job has several
 guard.state                                    the guard's baseline of normal behavior
 store.lock                                     held by the live writer (local stores only)
@@ -25,6 +26,7 @@ MANIFESTS = "commits"
 LEASES = "claims"
 SNAPSHOTS = "snapshots"
 IDENTITY = "store.identity"
+DEFINITION = "model.definition"
 SERVING = "serving.models"
 LOCK = "store.lock"
 GUARD = "guard.state"
@@ -97,7 +99,7 @@ def is_store_file(name: str) -> bool:
         fencing_token_of(name),
         snapshot_of(name),
     )
-    expected = {IDENTITY, LOCK, SERVING, GUARD}
+    expected = {IDENTITY, DEFINITION, LOCK, SERVING, GUARD}
     if at is not None:
         expected.add(manifest_name(at))
         if shard is not None:

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.definition import read_definition
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease_record import check_lease_file
 from trilith.ps.store.names import (
     BLOCKS,
+    DEFINITION,
     IDENTITY,
     LEASES,
     SERVING,
@@ -151,6 +153,7 @@ class _Verification:
                 self._record(info.name, partial(check_lease_file, self.location, info.name))
                 self.bytes += info.size
         self._record(IDENTITY, self._check_identity)
+        self._record(DEFINITION, partial(read_definition, self.location))
         self._record(SERVING, partial(check_serving_record, self.location))
 
     def read(self, files: dict[str, int]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -47,6 +47,21 @@ def learn_filtered(
     salt: int,
 ) -> F32:
     """Train on examples one at a time with the Kalman optimizer. See Table.learn_examples."""
+    arguments, scored = filtered_arguments(rows, examples, variable, beside, now_s, salt)
+    learn_examples(*arguments)
+    probabilities: F32 = arguments[-1]
+    return probabilities[scored]
+
+
+def filtered_arguments(
+    rows: TableRows,
+    examples: ExamplePush,
+    variable: tuple[DenseSpec, F32, F32],
+    beside: KalmanState,
+    now_s: int,
+    salt: int,
+) -> tuple[list[Any], I64 | slice]:
+    """Return the arguments of the Kalman kernel, and where the last of them gets each example's prediction."""
     spec, words, hyper = variable
     fids = as_fids(examples.fids)
     fields, dim = examples.fields, rows.layout.width - 1
@@ -54,7 +69,7 @@ def learn_filtered(
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
     mixed, found = scratch()
-    learn_examples(
+    arguments = [
         rows.arrays,
         rows.layout,
         rows.policies,
@@ -90,8 +105,8 @@ def learn_filtered(
         np.empty((2 + fields) * dim, dtype=np.float32),
         np.empty(2 * fields, dtype=np.float32),
         probabilities,
-    )
-    return probabilities[order.scored]
+    ]
+    return arguments, order.scored
 
 
 def learn_stepwise(

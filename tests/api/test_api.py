@@ -102,7 +102,7 @@ def test_slips_in_a_program_are_explained() -> None:
     with pytest.raises(SpecError, match="at the top of a module"):
         trilith.Job({**JOB, "computed": nameless}).train(purchases(1))
     with pytest.raises(RecordsError, match="found str"):
-        trilith.Job(JOB).train("hist.csv")  # type: ignore[arg-type]
+        trilith.Job(JOB).train(["hist.csv"])
     with pytest.raises(BadRequestError, match="wrap a single candidate in a list"):
         named_request({}, {"price": 1})  # type: ignore[arg-type]
 

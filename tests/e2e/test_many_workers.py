@@ -9,11 +9,11 @@ import pytest
 
 from tests.worker.counted import FIRST_S, Page, Stream
 from trilith.base.clock import SystemClock
-from trilith.cli.outcome import outcome
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job.errors import JobFileError
 from trilith.job.warmup import warm_up
+from trilith.tools.report.outcome import outcome
 from trilith.worker.enrichment import EnrichingLearner
 
 COUNT = "user view count 1w"

@@ -16,13 +16,12 @@ from trilith.model.features.rows import InputRows
 from trilith.model.slates import run_bounds
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     import pyarrow as pa
 
     from trilith.base.arrays import I64, U64
     from trilith.ingest.stream.events import EventChunk
-    from trilith.job.open_file import FileOfJob
     from trilith.model.assemble import ExampleSpec
     from trilith.model.explode import ExplodeSpec
 
@@ -59,10 +58,18 @@ class ExampleReader:
     """
 
     def __init__(
-        self, examples: ExampleSpec, file: FileOfJob, now_us: int, trained_until_us: int
+        self,
+        examples: ExampleSpec,
+        available: Sequence[str],
+        now_us: int,
+        trained_until_us: int,
+        *,
+        has: Callable[[str], bool],
     ) -> None:
-        """`now_us` is used if the file has no times. `trained_until_us` is the model's newest event time."""
-        available = file.columns()
+        """`now_us` is used if the records have no times. `trained_until_us` is the model's newest event time.
+
+        available: The columns of the first records. has: Returns whether any record has a column.
+        """
         self._features = examples.features
         self.answers = examples.answers
         self._now_us = now_us
@@ -71,7 +78,7 @@ class ExampleReader:
         statistics = self._features.statistics
         self._needs_slates = statistics is not None and statistics.depend_on_slate
         wanted = self._features.slate_columns if self._needs_slates else ()
-        self.slate_columns = tuple(filter(file.has, wanted))
+        self.slate_columns = tuple(filter(has, wanted))
         self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
         self._event_time = None
         reads_clock = any(one.reads == "time" for one in self._features.features)

@@ -6,16 +6,19 @@ import threading
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+import xxhash
+
 from trilith.ingest.events_service.arrival import with_times
 from trilith.ingest.events_service.payload import columns_of
 from trilith.ingest.events_service.python_records import plain_record
 from trilith.ingest.log.writer import LogSettings, LogWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import EventChunk, Source
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
@@ -34,12 +37,20 @@ class IterableEvents:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self.error: Exception | None = None
+        self.records = 0
+        self._digest = xxhash.xxh3_64()
 
     def write(self, at_once: int = _AT_ONCE) -> None:
         """Write all remaining records. Raises RecordsError, or any error from the iterable."""
         while not self._stopping.is_set() and (records := list(islice(self._events, at_once))):
             batch = columns_of([plain_record(record) for record in records])
+            self.records += batch.num_rows
+            self._digest.update(memoryview(batch.serialize()))
             self._log.append(with_times(batch, self._clock.now_us()))
+
+    def named(self, source: Source) -> Source:
+        """Return the finished log's source under a name that is the same whenever the records are."""
+        return _Renamed(source, f"events-{self._digest.hexdigest()}")
 
     def write_in_background(self) -> None:
         """Write records in a background thread as they arrive. A failure is stored in `error`."""
@@ -58,3 +69,17 @@ class IterableEvents:
             self.write(at_once=1)
         except Exception as error:  # noqa: BLE001  # re-raised in the thread that runs the loop
             self.error = error
+
+
+class _Renamed:
+    """A source with one partition, under another name."""
+
+    def __init__(self, source: Source, name: str) -> None:
+        self._source, self._name = source, name
+
+    def partitions(self) -> Sequence[str]:
+        return [self._name]
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        for own in self._source.partitions():
+            yield from (chunk.renamed(partition) for chunk in self._source.read(own, begin))

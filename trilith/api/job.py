@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import json
+import os
 import tempfile
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from trilith.api.errors import NotFittedError
+from trilith.api.frames import is_table
+from trilith.api.input_data import job_plan, with_another_pass
 from trilith.api.iterable_events import IterableEvents
 from trilith.api.loop import Loop
+from trilith.api.model import load, model_of_copy
+from trilith.api.model_keys import job_of, plain_keys
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import load_job, parse_job
+from trilith.job import load_job
+from trilith.job.document import parse_document, read_document
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
+from trilith.ps.block.codec import encode_block
+from trilith.ps.store.description import describe
+from trilith.tools.inline.saving import EngineCopy
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
+    from trilith.api.model import Model
+    from trilith.cluster.fleet.local.local_fleet import LocalInstance
     from trilith.cluster.progress import RunProgress
-    from trilith.job.job_file import LoadedJob as CheckedJob
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import Plan
 
     Events = Iterable[Mapping[str, Any]]
 
@@ -44,36 +59,43 @@ class Job:
     >>> events = [{"item": "lamp", "click": 1}, {"item": "chair", "click": 0}] * 50
     >>> job.train(events).examples
     100
+    >>> job.model.predict_one({"item": "lamp"}) > 0.5
+    True
     """
 
     def __init__(self, job: Mapping[str, Any] | str | Path) -> None:
         self._job = job
+        self._model: Model | Callable[[], Model] | None = None
 
-    def train(
-        self, events: Events | None = None, *, max_examples: int | None = None
-    ) -> RunProgress:
-        """Train to the end of the stream, save to the job's store (if any), and return the final metrics.
+    @property
+    def model(self) -> Model:
+        """The Model that the last train() call produced. Raises NotFittedError before that."""
+        if self._model is None:
+            raise NotFittedError("the job has no model yet; call train(), or use trilith.load()")
+        if callable(self._model):
+            self._model = self._model()
+        return self._model
 
-        `events` replaces the job's source with records in time order, which are all read before training
-        starts. Raises JobFileError or SourceError.
+    def train(self, events: Any = None, *, max_examples: int | None = None) -> RunProgress:
+        """Train to the end of the stream, and return the final metrics. `model` then holds the trained model.
+
+        With a store, the job resumes from it and saves to it. It then reads only the new records of files.
+        Other events that it gets again are trained on again, but do not count in the metrics.
+        Raises JobFileError or SourceError.
+
+        events: Replaces the job's source with a DataFrame, an Arrow table, a path, or an iterable of records
+            in time order. The records are all read before training starts.
         """
-        with _log_of(events) as folder:
-            if events is not None and folder is not None:
-                given = IterableEvents(islice(events, max_examples), folder, SystemClock())
-                try:
-                    given.write()
-                finally:
-                    given.close()
+        limit = None if max_examples is None else int(max_examples)
+        with ExitStack() as stack:
             plan = with_options(
-                resolve(self._checked(folder)), max_examples=max_examples, keep_going=False
+                self._plan(events, limit, stack), max_examples=limit, keep_going=False
             )
-            with LocalRun(
-                plan,
-                clock=SystemClock(),
-                serve=False,
-                prepare=lambda: warm_up(plan, duty="training"),
-            ) as run:
-                return run.run()
+            prepare = partial(warm_up, plan, duty="training")
+            with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
+                progress = run.run()
+                self._model = _model_of(run)
+        return progress
 
     @contextmanager
     def serve(self, events: Events | None = None) -> Iterator[Loop]:
@@ -91,18 +113,49 @@ class Job:
             with Loop(plan, given, actions=plan.actions) as loop:
                 yield loop
 
-    def _checked(self, log: Path | None) -> CheckedJob:
-        """Load and validate the job. If given, `log` replaces the job's source."""
-        if log is None and not isinstance(self._job, dict):
-            return load_job(Path(str(self._job)))
+    def _plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:
+        """Return the plan for training on `events`, or on the job's own source if that is None."""
+        if events is None:
+            return resolve(self._checked(None))
+        if not is_table(events) and not isinstance(events, str | os.PathLike):
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
+            given = IterableEvents(islice(events, limit), folder / "given", SystemClock())
+            with closing(given):
+                given.write()
+            job = self._checked(folder / "given")
+            plan = resolve(job)
+            plan = replace(plan, source=given.named(plan.source), open_source=None)
+            return with_another_pass(plan, job, given.records)
+        return job_plan(events, *self._keys())
+
+    def _keys(self) -> tuple[dict[str, Any], Path]:
         if isinstance(self._job, str | Path):
-            found = load_job(self._job)
-            root, folder = found.document.root, found.document.folder
+            document = read_document(Path(self._job), os.environ)
         else:
-            root, folder = _with_names(self._job), Path.cwd()
-        if log is not None:
-            root = {**root, "source": {"format": "log", "path": str(log)}}
-        return parse_job(json.dumps(root), file="job", folder=folder)
+            text = json.dumps(plain_keys(self._job))
+            document = parse_document(text, "job", Path.cwd(), os.environ)
+        return document.root, document.folder
+
+    def _checked(self, log: Path | None) -> LoadedJob:
+        """Load and validate the job. If given, `log` replaces the job's source."""
+        if log is None and isinstance(self._job, str | Path):
+            return load_job(self._job)
+        keys, folder = self._keys()
+        source = {} if log is None else {"source": {"format": "log", "path": str(log)}}
+        return job_of(keys | source, folder, "job")
+
+
+def _model_of(run: LocalRun) -> Callable[[], Model]:
+    """Return a function that builds the Model of a run that has ended."""
+    job, plan = run.coordinator.job, run.coordinator.plan
+    if plan.store is not None:
+        return partial(load, plan.store.url)
+    leaders = [cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.all().items())]
+    blocks = [encode_block(leader.port.base()) for leader in leaders]
+    state = job.members.merged() or WorkerState({})
+    copy = EngineCopy(describe(plan.shards), blocks, state.encode())
+    assert plan.definition is not None  # noqa: S101  # it comes from a job
+    return partial(model_of_copy, plan.definition, copy)
 
 
 @contextmanager
@@ -112,19 +165,3 @@ def _log_of(events: Events | None) -> Iterator[Path | None]:
         return
     with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
         yield Path(folder) / "given"
-
-
-def _with_names(value: Any) -> Any:
-    if callable(value):
-        name = f"{value.__module__}:{value.__qualname__}"
-        if "<" in name:
-            raise SpecError(
-                f"{name} cannot be imported by the serving processes; define the function at the top of "
-                "a module"
-            )
-        return name
-    if isinstance(value, dict):
-        return {key: _with_names(one) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [_with_names(one) for one in value]
-    return value

@@ -1,0 +1,61 @@
+"""A source that reads an Arrow table in memory."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import xxhash
+
+from trilith.ingest.arrow import one_batch
+from trilith.ingest.sources.stored_columns import locate, project, undecodable_rows
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    import pyarrow as pa
+
+
+class MemorySource:
+    """A table as a stream with one partition, which is named after a hash of the table's contents.
+
+    columns: The columns to read, which may be nested ("user.id"). Those that the table lacks are left out.
+    """
+
+    def __init__(self, table: pa.Table, columns: Iterable[str]) -> None:
+        fields: Any = table.schema
+        self.table = table
+        self._paths = {name: path for name in columns if (path := locate(fields, name))}
+        self._name: str | None = None
+
+    @property
+    def name(self) -> str:
+        if self._name is None:
+            digest = xxhash.xxh3_64()
+            for at in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
+                digest.update(memoryview(self._rows(at).serialize()))
+            self._name = f"table-{digest.hexdigest()}"
+        return self._name
+
+    @name.setter
+    def name(self, name: str) -> None:
+        self._name = name
+
+    def partitions(self) -> Sequence[str]:
+        return [self.name]
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        for at in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
+            rows = self._rows(at)
+            span = Span(partition, at, at + rows.num_rows)
+            chunk = EventChunk(span, np.arange(span.begin, span.end), self.selected(rows))
+            yield reject_rows(chunk, undecodable_rows(rows))
+
+    def selected(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the columns to read of some of the table's rows."""
+        return project(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
+
+    def _rows(self, begin: int) -> pa.RecordBatch:
+        return one_batch(self.table.slice(begin, DEFAULT_CHUNK_ROWS))

@@ -1,0 +1,53 @@
+"""A model's definition: the keys of a job that are needed to use its model without the job's data or services."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.document import ErrorLocations, url_or_path
+from trilith.job.resolve_examples import event_time_of, label_of
+from trilith.job.resolve_statistics import slate_column_of
+from trilith.model.event_time import EventTimeSpec
+
+if TYPE_CHECKING:
+    from trilith.job.job_file import LoadedJob
+
+# The source of a definition. Parquet implies no label or time, and has lists.
+DATA_FOLDER = "data"
+_WHOLE_KEYS = (
+    *("event_time", "explode", "label", "labels", "negatives", "weight", "features", "computed"),
+    *("statistics", "missing", "model", "calibration", "tables", "dense"),
+)
+# The keys that concern the model in sections that also hold addresses or credentials.
+_INNER_KEYS = {
+    "source": ("lateness", "unique"),
+    "serve": ("recommend", "uncertainty"),
+    "guard": ("columns",),
+}
+
+
+def definition_of(job: LoadedJob) -> dict[str, Any]:
+    """Return the keys of a valid job with the same model, whose source is a folder of Parquet files."""
+    root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
+    found: dict[str, Any] = {"job": job.name, "source": {"format": "parquet", "path": DATA_FOLDER}}
+    # The source format and the joiner imply settings, which must now be stated.
+    time = event_time_of(job, errors)
+    if isinstance(time, EventTimeSpec):
+        found["event_time"] = {"column": time.column, "unit": time.format}
+    if settings.labels is None:
+        found["label"] = {"column": label_of(job, errors).columns[0]}
+    found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
+    train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
+    if (slate := slate_column_of(job, settings.train.metrics)) is not None:
+        train["metrics"] = {**train.get("metrics", {}), "impression": slate}
+    if train:
+        found["train"] = train
+    for name, keys in _INNER_KEYS.items():
+        section = root[name] if isinstance(root.get(name), dict) else {}
+        if kept := {key: section[key] for key in keys if key in section}:
+            found[name] = {**found.get(name, {}), **kept}
+    if settings.base is not None:
+        paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
+        folder = job.document.folder
+        found["base"] = root["base"] | {key: url_or_path(one, folder) for key, one in paths.items()}
+    return found

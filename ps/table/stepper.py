@@ -1,0 +1,69 @@
+"""Predict and train on single examples, with a kernel call that is prepared once."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.base.jit.direct import compiled_for
+from trilith.ps.kernels.examples import learn_examples
+from trilith.ps.table.capacity import make_room
+from trilith.ps.table.examples import filtered_arguments
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.ps.dense import DenseSpec
+    from trilith.ps.messages import ExamplePush
+    from trilith.ps.table.examples import KalmanState
+    from trilith.ps.table.table import Table
+
+_AT = {name: at for at, name in enumerate(inspect.signature(learn_examples).parameters)}
+
+
+class ExampleStepper:
+    """Runs Table.learn_examples() with the Kalman optimizer for one example that the caller overwrites.
+
+    The caller writes valid values into the fids, inputs and labels of `example` before each call. The stepper
+    must not be used after the table has sealed or forgotten its changes.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        example: ExamplePush,
+        variable: tuple[DenseSpec, F32, F32],
+        beside: KalmanState,
+    ) -> None:
+        table.check_examples(example)
+        self._table, self._fids = table, example.fids
+        rows = self._rows = table._rows  # noqa: SLF001
+        self._learning: list[Any] = filtered_arguments(rows, example, variable, beside, 0, 0)[0]
+        self._kernel = compiled_for(learn_examples, self._learning)
+        self._prediction = self._learning[_AT["probabilities"]]
+        self._found = self._learning[_AT["rows"]][: example.fids.size]
+        # A step ~0 only predicts, and a table that seems full creates no row.
+        self._predicting = self._learning.copy()
+        self._predicting[_AT["steps"]] = np.array([~0])
+        self._predicting[_AT["capacity_rows"]] = -1
+        self._removals = rows.most_removals(example.fids.size)
+        self._now_s = -1
+
+    def predict(self) -> float | None:
+        """Return the example's prediction without any side effect, or None if one of its IDs has no row."""
+        self._kernel(*self._predicting)
+        return None if -1 in self._found.tolist() else float(self._prediction[0])
+
+    def learn(self, now_s: int, salt: int) -> float:
+        """Train on the example, and return its prediction before that. Raises TableFullError."""
+        rows, arguments = self._rows, self._learning
+        if now_s != self._now_s:
+            self._now_s, arguments[_AT["now_s"]] = now_s, self._table._advance(now_s)  # noqa: SLF001
+        if rows.spec.on_full == "error":
+            make_room(rows, self._fids)
+        if self._removals:
+            arguments[_AT["removed"]] = rows.room_for_removals(self._removals)
+        arguments[_AT["salt"]] = salt
+        self._kernel(*arguments)
+        return float(self._prediction[0])

@@ -1,0 +1,226 @@
+"""A model's shards and metrics in this process, trained by the batch loop of an ordinary worker."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from trilith.cluster.diagnosis import underperformance
+from trilith.cluster.fleet.job_processes import worker_settings
+from trilith.cluster.progress import RunProgress
+from trilith.cluster.worker_skew import WorkerSkew
+from trilith.ingest.sources.parts import resume
+from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
+from trilith.ingest.stream.events import recognise
+from trilith.job.open_source import NoSource
+from trilith.job.stream import open_stream
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard import Shard
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.weights import ModelWeights
+from trilith.tools.inline.original_ids import OriginalIds
+from trilith.worker.assigned_stream import AssignedStream
+from trilith.worker.batch_loop import BatchLoop
+from trilith.worker.frozen_model import FrozenModel
+from trilith.worker.heartbeat import Assignment
+from trilith.worker.quarantine import Quarantine
+from trilith.worker.stages import Stages
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from typing import Any
+
+    from trilith.base.arrays import U64
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import Plan
+    from trilith.worker.batch_loop import Passes
+    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.ledger import Ledger
+    from trilith.worker.state import WorkerState
+    from trilith.worker.stream.preparation import Prepared
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """A source to train on. See InlineEngine.train()."""
+
+    source: Source
+    passes: int
+    is_few: bool
+
+
+class InlineEngine:
+    """The shards, metrics and predictor of one model. Not thread-safe.
+
+    shards: Restored shards, or None for a new model. state: The metrics that were saved with them.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        clock: Clock,
+        shards: Sequence[Shard] | None = None,
+        state: WorkerState | None = None,
+    ) -> None:
+        if state is not None:
+            # The item feature of the popularity baseline was inferred from the first records.
+            shown = state.metrics.get("spec", {}).get("shown")
+            metrics = replace(plan.train.metrics, shown=shown)
+            plan = replace(plan, train=replace(plan.train, metrics=metrics))
+        self.plan, self.clock = plan, clock
+        self.shards = shards or [Shard(spec) for spec in plan.shards]
+        self.client = RoutingClient(self.shards)
+        self.ids = OriginalIds(plan.examples.features, self.client)
+        features, settings = plan.examples.features, worker_settings(plan, 0, 1, staleness=0)
+        self._loop = BatchLoop(
+            plan.make_model(), features.layout, self._open, settings, Stages(clock)
+        )
+        frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
+        self._stream = AssignedStream(
+            Assignment(0, (), {}, state, continues=True),
+            settings.metrics,
+            Quarantine(settings.quarantine),
+            passes=settings.passes,
+            lateness_us=settings.lateness_us,
+            max_unusable=settings.max_unusable,
+            on_batch=lambda records, *_: self.ids.add(records.columns),
+            frozen=None
+            if frozen_s is None
+            else FrozenModel(frozen_s, plan.make_model(), features.layout, share),
+        )
+        self.predictor = Predictor(
+            features,
+            plan.make_model,
+            replica_of(plan.shards, clock),
+            clock,
+            name=plan.name,
+            weights=_ShardWeights(self.shards, self.client),
+        )
+        self._reading = _Reading(NoSource(), 1, is_few=False)
+        # Do not keep the first data set alive.
+        self.plan = replace(plan, source=NoSource(), fit_model=None, make_shards=None)
+
+    @property
+    def ledger(self) -> Ledger:
+        return self._stream.ledger
+
+    @property
+    def event_ts_us(self) -> int:
+        """The latest event time trained on."""
+        return self.shards[0].trained.event_ts_us
+
+    def learner(self) -> Learner:
+        """Return a learner for batches that the caller prepares and accounts for."""
+        return self._loop.learner(self.client, self._stream.assignment)
+
+    def readied(self, prepared: Prepared, learner: Learner) -> Ready:
+        """Return a batch in the form that a result of learner() takes."""
+        return next(self._loop.readied([prepared], learner))
+
+    def train(
+        self,
+        source: Source,
+        between_batches: Callable[[], None],
+        *,
+        passes: int,
+        is_few: bool = False,
+    ) -> None:
+        """Train on the records of a finite source that the model has not trained on yet.
+
+        passes: The passes to reach, including those of earlier calls. is_few: See Batch.is_few.
+        Raises SourceError, UnusableDataError and the errors of features and shards.
+        """
+        at, stream = self.client.positions(), self._stream
+        resume(source, positions_in_all_passes(at, passes), self.event_ts_us)
+        recognise(source, [name for name in at if not pass_of(name)])
+        stream.assignment = Assignment(0, tuple(source.partitions()), {})
+        self._reading = _Reading(source, passes, is_few)
+        self.ledger.forget_unusable()
+        try:
+            self._loop.learn(stream, stream.take_up(self.shards, []), between_batches)
+        finally:
+            self._reading = replace(self._reading, source=NoSource())
+            self.ledger.validating = True
+            self.forget_changes()
+
+    def forget_changes(self) -> None:
+        """Drop the record of removed rows, which only a model update would empty."""
+        for shard in self.shards:
+            for table in shard.spec.tables:
+                shard.table(table.name).forget_changes()
+
+    def digest(self) -> str:
+        """Return the hash that `trilith train --digest` prints for the same model."""
+        return xxhash.xxh3_128("".join(one.digest() for one in self.shards).encode()).hexdigest()
+
+    def progress(self, elapsed_s: float = 0.0, examples_before: int = 0) -> RunProgress:
+        """Return the model's counts and metrics, as at the end of a job's run."""
+        ledger, plan = self.ledger, self.plan
+        total = ledger.metrics.totals()
+        tables = [
+            shard.table(table.name).stats()
+            for shard in self.shards
+            for table in shard.spec.tables
+            if not table.is_state
+        ]
+        return RunProgress(
+            elapsed_s=elapsed_s,
+            examples=ledger.examples,
+            examples_before=examples_before,
+            examples_per_s=None,
+            event_ts_us=self.event_ts_us,
+            auc=total.auc,
+            log_loss=total.log_loss,
+            normalized_entropy=total.normalized_entropy,
+            calibration=total.calibration,
+            window_auc=None,
+            window_log_loss=None,
+            rows=sum(table.rows for table in tables),
+            rows_admitted=sum(table.rows_admitted for table in tables),
+            rows_expired=sum(table.rows_expired for table in tables),
+            epoch=0,
+            staleness_p50_s=None,
+            staleness_p99_s=None,
+            batches_dropped=ledger.batches_dropped,
+            late=ledger.late,
+            retimed=ledger.retimed,
+            repeated=ledger.repeated,
+            passed_over=ledger.positions_skipped,
+            quarantined=ledger.quarantine.reasons,
+            state="finished",
+            underperformance=underperformance(
+                ledger.metrics, WorkerSkew(), plan, in_one_process=True
+            ),
+        )
+
+    def _open(self, *arguments: Any) -> Passes:
+        reading = self._reading
+        train = replace(self.plan.train, passes=reading.passes)
+        plan = replace(self.plan, source=reading.source, train=train)
+        for number, batches in open_stream(plan, self.clock, *arguments):
+            yield number, _as_few(batches) if reading.is_few else batches
+
+
+def _as_few(batches: Iterator[Prepared]) -> Iterator[Prepared]:
+    for prepared in batches:
+        yield replace(prepared, batch=replace(prepared.batch, is_few=True))
+
+
+class _ShardWeights:
+    """A predictor's source of weights that reads the shards directly, so that it is never stale."""
+
+    def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
+        self._first, self._client = shards[0], client
+
+    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+        pulled = self._client.begin_pull(fids, dense=True).result()
+        shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
+        return ModelWeights(pulled.rows, pulled.dense, {}, ModelVersion("", (shard,)))
+
+    def when_ready(self, callback: Callable[[], None]) -> None:
+        callback()

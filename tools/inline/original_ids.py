@@ -1,0 +1,166 @@
+"""Remember the original values of a model's IDs, and list a feature's embeddings under those values.
+
+The values are kept beside the shards, so that they change neither the digest nor the replicas (ADR 0087).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.ingest.arrow import arrow_array
+from trilith.model.arrow import is_list, plain
+from trilith.model.features import ValueFeature
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import (
+    IDENTITY_BITS,
+    IDENTITY_MASK,
+    MISSING_IDENTITY,
+    column_fids,
+    slot_prefix,
+)
+from trilith.model.values import unified
+from trilith.ps.state.names import decoded_names, name_tables_in
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, U64
+    from trilith.model.features import FeatureSpec, FidFeature
+    from trilith.ps.client import RoutingClient
+
+# Records are buffered up to this number, because finding distinct values costs less in large arrays.
+_BUFFERED_ROWS = 1 << 16
+# Few integer IDs are above this, and all but one hashed ID in 256 are.
+_LIKELY_A_HASH = 1 << 40
+
+
+class OriginalIds:
+    """The distinct values that a model's ID features have read. `values` holds them by feature after settle().
+
+    Integers that are their own feature IDs need no entry.
+    """
+
+    def __init__(self, features: FeatureSpec, client: RoutingClient) -> None:
+        self.values: dict[str, Any] = {}
+        self._features = features
+        self._shards: Any = client.shards
+        self._client = client
+        self._own = [one for one in features.features if isinstance(one, ValueFeature)]
+        self._buffered: list[pa.RecordBatch] = []
+        self._rows = 0
+        self._new: dict[str, list[Any]] = {one.name: [] for one in self._own}
+
+    def add(self, records: pa.RecordBatch) -> None:
+        """Remember the IDs of records that were trained on."""
+        self._buffered.append(records)
+        self._rows += records.num_rows
+        if self._rows >= _BUFFERED_ROWS:
+            self._unbuffer()
+
+    def settle(self) -> None:
+        """Bring `values` up to date."""
+        self._unbuffer()
+        for feature in self._own:
+            self._merge(feature)
+
+    def embeddings(self, feature: FidFeature, leading_weights: int) -> tuple[pa.Table, int]:
+        """Return a feature's IDs with their weights and embeddings, and the number of IDs that are not known."""
+        self.settle()
+        fids, rows = self._rows_of(feature)
+        ids, unknown = self._ids(feature, fids)
+        columns: dict[str, Any] = {"id": ids}
+        if leading_weights:
+            columns["weight"] = arrow_array(np.ascontiguousarray(rows[:, 0]))
+        if width := rows.shape[1] - leading_weights:
+            flat: Any = arrow_array(np.ascontiguousarray(rows[:, leading_weights:]).reshape(-1))
+            columns["embedding"] = pa.FixedSizeListArray.from_arrays(flat, width)
+        return pa.table(columns).sort_by("id"), unknown
+
+    def _rows_of(self, feature: FidFeature) -> tuple[U64, F32]:
+        fids, rows = [], []
+        for shard in self._shards:
+            table = shard.table(feature.table).export()
+            own = table.fids >> np.uint64(IDENTITY_BITS) == feature.slot
+            own &= table.fids & np.uint64(IDENTITY_MASK) != MISSING_IDENTITY
+            fids.append(table.fids[own])
+            rows.append(table.weights[own])
+        return np.concatenate(fids), np.concatenate(rows)
+
+    def _ids(self, feature: FidFeature, fids: U64) -> tuple[Any, int]:
+        """Return the original value of each feature ID, or null, and the number of nulls."""
+        identities = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
+        parts: list[Any] = []
+        known: list[U64] = []
+        for one in self._own:
+            if one.slot == feature.slot and one.name in self.values:
+                parts.append(self.values[one.name])
+                known.append(self._fids(one, parts[-1]))
+        left = ~np.isin(fids, np.concatenate([fids[:0], *known]))
+        is_integer = identities < _LIKELY_A_HASH
+        if left.any() and is_integer[left].mean() < 0.5:
+            is_integer[:] = False
+        if name_tables_in(table.name for table in self._shards[0].spec.tables):
+            # The strings that a job stored with keep_names.
+            names, _ = decoded_names(fids, lambda table, of: self._client.pull({table: of})[table])
+            texts = np.array(names, np.object_)
+            is_integer = np.where(texts != "", texts == identities.astype(str), is_integer)
+            if (is_named := left & ~is_integer & (texts != "")).any():
+                known.append(fids[is_named])
+                parts.append(pa.array(texts[is_named], pa.string()))
+        left &= is_integer
+        if left.any() or not parts:
+            known.append(fids[left])
+            parts.append(arrow_array(identities[left]))
+        at = pc.index_in(arrow_array(fids), arrow_array(np.concatenate(known)))
+        values: Any = pa.concat_arrays(_alike(parts))
+        return values.take(at), at.null_count
+
+    def _unbuffer(self) -> None:
+        buffered, self._buffered, self._rows = self._buffered, [], 0
+        if self._features.computed:
+            buffered = [self._features.with_computed(one)[0] for one in buffered]
+        for feature in self._own if buffered else ():
+            parts = [one.column(feature.column) for one in buffered]
+            if any(part.type != parts[0].type for part in parts) or not _is_flat(feature, parts[0]):
+                parts = _alike([self._identified(feature, part)[1] for part in parts])
+            whole: Any = pa.chunked_array(parts)
+            if pt.is_integer(whole.type):
+                ends: Any = pc.min_max(whole).as_py()
+                if ends["min"] is None or 0 <= ends["min"] <= ends["max"] < _LIKELY_A_HASH:
+                    continue
+            new = self._new[feature.name]
+            new.append(self._identified(feature, whole.unique())[1])
+            if sum(map(len, new)) > max(len(self.values.get(feature.name, ())), _BUFFERED_ROWS):
+                self._merge(feature)
+
+    def _merge(self, feature: ValueFeature) -> None:
+        """Add the new values of a feature, and drop those that have no embedding."""
+        parts, self._new[feature.name] = self._new[feature.name], []
+        if not parts:
+            return
+        parts += [self.values[feature.name]] if feature.name in self.values else []
+        values: Any = pa.chunked_array(_alike(parts)).unique()
+        fids = self._fids(feature, values)
+        is_held = np.any([one.table(feature.table).contains(fids) for one in self._shards], axis=0)
+        self.values[feature.name] = values.filter(pa.array(is_held))
+
+    def _identified(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:
+        records = pa.RecordBatch.from_arrays([column], names=[feature.column])
+        rows = InputRows(records, np.zeros(len(column), np.int64), self._features.missing)
+        fids, values = feature.identified(rows)
+        return fids, plain(values)
+
+    def _fids(self, feature: ValueFeature, values: Any) -> U64:
+        prefix = slot_prefix(feature.name, feature.slot)
+        return column_fids(prefix, values, self._features.missing)
+
+
+def _is_flat(feature: ValueFeature, column: Any) -> bool:
+    return not (feature.has_many or is_list(column.type) or pt.is_dictionary(column.type))
+
+
+def _alike(parts: list[Any]) -> list[Any]:
+    return parts if all(part.type == parts[0].type for part in parts) else unified(parts)

@@ -1,0 +1,74 @@
+"""The final metrics of a run as JSON-compatible values."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.cluster.verdict import describe_freshness, label_metrics, latest_half, verdict_on
+
+if TYPE_CHECKING:
+    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progressive import ProgressiveMetrics
+
+
+def outcome(
+    name: str, progress: RunProgress, metrics: ProgressiveMetrics, digest: str | None
+) -> dict[str, Any]:
+    """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
+    totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
+    latest = latest_half(windows)
+    verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
+    found: dict[str, Any] = {
+        "job": name,
+        "verdict": verdict.text,
+        "verdict_good": verdict.good,
+        "likely_cause": progress.underperformance and progress.underperformance.cause,
+        "elapsed_s": progress.elapsed_s,
+        "examples": progress.examples,
+        "examples_before": progress.examples_before,
+        "examples_per_s": (progress.examples - progress.examples_before)
+        / max(progress.elapsed_s, 1e-9),
+        "click_rate": totals.click_rate,
+        "auc": totals.auc,
+        "log_loss": totals.log_loss,
+        "base_rate_log_loss": totals.base_rate_log_loss,
+        "normalized_entropy": totals.normalized_entropy,
+        "calibration": totals.calibration,
+        **({} if totals.errors is None else totals.to_dict()),
+        **({} if ranking is None else ranking.to_dict()),
+        **({} if plain is None else {**plain.metrics(), "recent_clicks": plain.rule}),
+        "rows": progress.rows,
+        "rows_admitted": progress.rows_admitted,
+        "rows_expired": progress.rows_expired,
+        "batches_dropped": progress.batches_dropped,
+        **progress.skew._asdict(),
+        "late": progress.late,
+        "retimed": progress.retimed,
+        "repeated": progress.repeated,
+        "passed_over": progress.passed_over,
+        "quarantined": sum(progress.quarantined.values()),
+        "event_ts_us": progress.event_ts_us,
+        "quarantined_by_reason": dict(progress.quarantined),
+        "windows": [
+            {
+                "begin_us": window.begin_us,
+                "end_us": window.end_us,
+                **window.metrics.to_dict(),
+                **({} if window.ranking is None else window.ranking.to_dict()),
+            }
+            for window in windows
+        ],
+        "freshness": None if freshness is None else freshness.to_dict(),
+        "freshness_verdict": describe_freshness(freshness),
+        "latest_half": None if latest is None else latest.to_dict(),
+        "groups": {
+            column: {value: found.to_dict() for value, found in metrics.groups(column).items()}
+            for column in metrics.spec.group_by
+        },
+    }
+    labels = label_metrics(metrics)
+    if labels:
+        found["labels"] = labels
+    if digest is not None:
+        found["digest"] = digest
+    return found

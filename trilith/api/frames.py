@@ -1,0 +1,121 @@
+"""Read the columns of pandas, Polars and Arrow tables, without importing pandas or Polars."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.python_records import values_column
+
+_ACCEPTED = "pass a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records or a path"
+
+
+def is_table(data: object) -> bool:
+    """Return whether `data` holds columns, as opposed to a path or an iterable of records."""
+    return isinstance(data, Mapping) or _is_a(data, "pandas", "DataFrame") or _is_arrow(data)
+
+
+class Frame:
+    """Named columns of equal length. A column is converted only if it is used. Raises RecordsError."""
+
+    def __init__(self, data: Any) -> None:
+        pairs = [(str(name), column) for name, column in _columns(data)]
+        self._columns = dict(pairs)
+        self._counts = Counter(name for name, _ in pairs)
+        self._converted: dict[str, Any] = {}
+        lengths = {name: _length(name, column) for name, column in pairs}
+        self.rows = next(iter(lengths.values()), 0)
+        for name in (name for name, length in lengths.items() if length != self.rows):
+            raise RecordsError(
+                f"column {name} has {lengths[name]:,} values, but the first column has {self.rows:,}"
+            )
+        self.names = [*self._columns]
+        if _is_a(data, "pandas", "DataFrame"):
+            # A named index, such as the time, can be used as a column but is no feature by default.
+            for name in filter(None, data.index.names):
+                self._columns.setdefault(str(name), data.index.get_level_values(name))
+
+    def add(self, name: str, values: Any) -> None:
+        """Add or replace a column."""
+        if _length(name, values) != self.rows:
+            raise RecordsError(f"y has {len(values):,} values, but the data has {self.rows:,} rows")
+        self._columns[name], self._counts[name] = values, 1
+
+    def table(self, names: Iterable[str]) -> pa.Table:
+        """Return the columns that have these names or contain them as members ("user.id")."""
+        wanted = {name[:at] for name in names for at, sign in enumerate(f"{name}.") if sign == "."}
+        columns = {name: self._arrow(name) for name in self._columns if name in wanted}
+        return pa.table(columns or {"nothing": pa.nulls(self.rows)})
+
+    def _arrow(self, name: str) -> Any:
+        if self._counts[name] > 1:
+            raise RecordsError(
+                f"the data has {self._counts[name]} columns named {name}; rename them"
+            )
+        if name not in self._converted:
+            self._converted[name] = _as_arrow(name, self._columns[name])
+        return self._converted[name]
+
+
+def _columns(data: Any) -> Iterable[tuple[Any, Any]]:
+    if _is_a(data, "polars", "LazyFrame"):
+        data = data.collect()
+    if isinstance(data, Mapping) or _is_a(data, "pandas", "DataFrame"):
+        return list(data.items())
+    if _is_a(data, "polars", "DataFrame"):
+        return list(data.to_dict().items())
+    if isinstance(data, np.ndarray) and data.dtype.names:
+        return [(name, data[name]) for name in data.dtype.names]
+    if (
+        _is_arrow(data)
+        and not _is_a(data, "pandas", "Series")
+        and not _is_a(data, "polars", "Series")
+    ):
+        table = pa.table(data)
+        return list(zip(table.column_names, table.columns, strict=True))
+    records = list(data) if isinstance(data, Iterable) else [data]
+    if not all(isinstance(record, Mapping) for record in records):
+        raise RecordsError(f"found {type(data).__name__}, which has no named columns; {_ACCEPTED}")
+    names = dict.fromkeys(name for record in records for name in record)
+    return [(name, [record.get(name) for record in records]) for name in names]
+
+
+def _length(name: str, column: Any) -> int:
+    if isinstance(column, str | bytes | Mapping) or not hasattr(column, "__len__"):
+        raise RecordsError(
+            f"{name} is a single value, not a column; use predict_one or learn_one for one record"
+        )
+    return len(column)
+
+
+def _as_arrow(name: str, column: Any) -> Any:
+    if isinstance(column, pa.Array | pa.ChunkedArray):
+        return column
+    if _is_a(column, "polars", "Series") and str(column.dtype) != "Object":
+        return column.to_arrow()
+    if isinstance(column, np.ndarray) and column.ndim == 2:
+        column = column[:, 0] if column.shape[1] == 1 else list(column)
+    is_typed = str(getattr(column, "dtype", "object")).lower() != "object"
+    try:
+        found: Any = pa.array(column, from_pandas=True)
+    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+        pass
+    else:
+        # Among Python objects, Arrow silently turns booleans into floats and numbers into times.
+        if is_typed or not (pa.types.is_floating(found.type) or pa.types.is_temporal(found.type)):
+            return found
+    return values_column(name, list(column))
+
+
+def _is_arrow(data: object) -> bool:
+    return hasattr(data, "__arrow_c_stream__") or _is_a(data, "polars", "LazyFrame")
+
+
+def _is_a(data: object, module: str, name: str) -> bool:
+    return isinstance(data, getattr(sys.modules.get(module), name, ()))

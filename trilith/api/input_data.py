@@ -1,0 +1,257 @@
+"""Open a table or a path as a job's source, or as records to predict."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.api.frames import Frame
+from trilith.api.model_keys import job_of, with_kinds, with_tables_as_source
+from trilith.ingest.arrow import one_batch
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.memory import MemorySource
+from trilith.ingest.sources.passes import passes_done
+from trilith.ingest.sources.stored_columns import locate
+from trilith.job.definition import definition_of
+from trilith.job.document import ErrorLocations, url_or_path
+from trilith.job.job_columns import named_columns
+from trilith.job.open_file import FORMATS, FileOfJob
+from trilith.job.open_stages import open_staged
+from trilith.job.plan import source_columns
+from trilith.job.planner import resolve
+from trilith.job.problems import did_you_mean
+from trilith.job.resolve_examples import event_time_of
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.explode import LABEL
+from trilith.model.features.rows import InputRows
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
+from trilith.tools.init.sample import FormatOptions, sample_of
+from trilith.tools.scoring.records import ExampleReader
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from trilith.api.model_keys import Keys
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import Plan
+    from trilith.model.assemble import ExampleSpec
+
+# The rows from which a column's kind is inferred, if its type does not tell.
+_SAMPLED_ROWS = 1_000
+# Metrics windows with their seconds. The first that needs at most _MOST_WINDOWS for the data is used.
+_WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
+_MOST_WINDOWS = 500
+
+
+def input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
+    """Wrap what a user passed as data. `keys` are the job's keys, and `folder` is where its modules are."""
+    if isinstance(data, str | os.PathLike):
+        return FileData(os.fspath(data), keys, folder)
+    return TableData(data, keys, folder)
+
+
+def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
+    """Return the plan of a job whose source is replaced by a table or a path."""
+    own = keys.get("source") or {}
+    if own:
+        # The job's own format may imply the label and the time.
+        implied = definition_of(job_of(keys, folder, "job"))
+        keys = {key: implied[key] for key in ("event_time", "label") if key in implied} | keys
+    kept = ("lateness", "unique", "order_by")
+    is_same = (
+        isinstance(data, str | os.PathLike)
+        and Path(data).suffix == Path(own.get("path", "")).suffix
+    )
+    keys = {**keys, "source": {key: one for key, one in own.items() if is_same or key in kept}}
+    opened, job = input_data(data, keys, folder), job_of(with_tables_as_source(keys), folder, "job")
+    plan = opened.plan(job)
+    if isinstance(opened, FileData):
+        return plan
+    return with_another_pass(replace(plan, source=opened.source(job, plan)), job, opened.frame.rows)
+
+
+def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
+    """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
+    stored = plan.store and CheckpointCatalog(open_location(plan.store.url)).survey().newest
+    passes = passes_wanted(job, plan.source, rows, stored.positions if stored else {})
+    return replace(plan, train=replace(plan.train, passes=passes))
+
+
+def passes_wanted(job: LoadedJob, source: Source, rows: int, positions: Mapping[str, int]) -> int:
+    """Return the passes that train on a source again. Only the first pass of all counts in the metrics."""
+    draw = job.settings.negatives and job.settings.negatives.draw
+    length = rows * (1 + draw.per_record if draw else 1)
+    return job.settings.train.passes + passes_done(positions, source.partitions()[0], length)
+
+
+class TableData:
+    """A table in memory. It is sorted by time for training."""
+
+    def __init__(self, data: Any, keys: Keys, folder: Path) -> None:
+        self.frame = Frame(data)
+        self._keys, self._folder = keys, folder
+        self._order: Any = None
+
+    def keys_with_kinds(self) -> Keys:
+        keys = with_kinds(self._keys, self.frame.names, self._sample, are_texts=False)
+        name = keys.get("event_time", {}).get("column")
+        times = self._whole(name) if name and self._has(name) else None
+        return _with_window(keys, self._folder, times, self.frame.rows)
+
+    def plan(self, job: LoadedJob) -> Plan:
+        """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
+        slate = job.settings.train.metrics.impression_column
+        first = self._source(job, [*named_columns(job), *filter(None, [slate])])
+        return resolve(job, source=self._with_negatives(job, first))
+
+    def source(self, job: LoadedJob, plan: Plan, suffix: str = "") -> Source:
+        """Return the table as a source. `suffix` tells it apart from equal tables."""
+        draw = job.settings.negatives and job.settings.negatives.draw
+        names = [*source_columns(plan.examples, plan.train)]
+        names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
+        self._check(names)
+        source = self._source(job, [*names, *plan.examples.optional_columns])
+        source.name += suffix
+        return self._with_negatives(job, source)
+
+    def records(
+        self, examples: ExampleSpec, now_us: int, trained_until_us: int
+    ) -> tuple[ExampleReader, Iterator[EventChunk]]:
+        """Return the table's rows for prediction, in their own order."""
+        wanted = [*examples.columns, *examples.optional_columns]
+        available = [name for name in wanted if self._has(name)]
+        reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has)
+        self._check([name for name in reader.columns if name not in _optional(examples)])
+        table = self.frame.table(reader.columns)
+        for name in (name for name in reader.columns if not self._has(name)):
+            table = table.append_column(name, pa.nulls(table.num_rows))
+        return reader, MemorySource(table, reader.columns).read("", 0)
+
+    def _source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
+        table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
+        if isinstance(time, EventTimeSpec) and self._order is None and self._has(time.column):
+            self._order = _time_order(self._whole(time.column), time)
+        is_sorted = self._order is None or not len(self._order)
+        return MemorySource(table if is_sorted else table.take(self._order), names)
+
+    def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
+        draw = job.settings.negatives and job.settings.negatives.draw
+        return with_negatives(source, draw) if draw else source
+
+    def _whole(self, name: str, rows: int | None = None) -> pa.RecordBatch:
+        table = self.frame.table([name]).slice(0, rows)
+        return MemorySource(table, [name]).selected(one_batch(table))
+
+    def _sample(self, name: str) -> Any:
+        return self._whole(name, _SAMPLED_ROWS).column(0) if self._has(name) else None
+
+    def _has(self, name: str) -> bool:
+        fields: Any = self.frame.table([name]).schema
+        return locate(fields, name) is not None
+
+    def _check(self, names: Iterable[str]) -> None:
+        for name in (name for name in names if not self._has(name)):
+            raise SourceSpecError(
+                f"the data has no column {name}{did_you_mean(name, self.frame.names)}; there are "
+                f"{', '.join(self.frame.names) or 'none'}"
+            )
+
+
+class FileData:
+    """A file, folder, pattern or URL. Its format is inferred, unless the job's `source` has one."""
+
+    def __init__(self, path: str, keys: Keys, folder: Path) -> None:
+        path, given = url_or_path(path, Path.cwd()), keys["source"]
+        options = {key: given.get(key) for key in ("delimiter", "header", "columns", "encoding")}
+        inferred: Keys = {}
+        self._first: Any = None
+        if given.get("format") in (None, *FORMATS):
+            sample = sample_of(path, FormatOptions(given.get("format"), **options))
+            inferred, self._first = sample.source, sample.records
+        self._section = {**inferred, **given, "path": path}
+        self._keys, self._folder = keys, folder
+
+    def keys_with_kinds(self) -> Keys:
+        first = self._first
+        if first is None:
+            job = self._job({**self._keys, "features": [{"name": "item", "kind": "categorical"}]})
+            file = FileOfJob(job, self._section["path"])
+            first = next(file.reader(file.columns()).read(file.file, 0)).columns
+        names = first.schema.names
+        keys = with_kinds(
+            self._keys,
+            names,
+            lambda name: first.column(name) if name in names else None,
+            are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl"),
+        )
+        # Some formats imply the time.
+        time = definition_of(self._job(keys)).get("event_time")
+        keys = keys if time is None else {**keys, "event_time": time}
+        return _with_window(keys, self._folder, first, first.num_rows)
+
+    def plan(self, job: LoadedJob) -> Plan:
+        """Return the plan of a job that reads these files. Raises JobFileError or SourceError."""
+        return resolve(self._job(job.document.root))
+
+    def source(self, job: LoadedJob, plan: Plan) -> Source:
+        """Return the files as a source."""
+        own, needed = self._job(job.document.root), source_columns(plan.examples, plan.train)
+        also = [name for name in plan.examples.optional_columns if name not in needed]
+        errors = ErrorLocations(own.document)
+        return open_staged(own, needed, errors, also=also, follow=False)
+
+    def records(
+        self, examples: ExampleSpec, now_us: int, trained_until_us: int
+    ) -> tuple[ExampleReader, Iterator[EventChunk]]:
+        """Return the records of one file for prediction, in their own order."""
+        file = FileOfJob(self._job(self._keys), self._section["path"])
+        reader = ExampleReader(examples, file.columns(), now_us, trained_until_us, has=file.has)
+        file.check([name for name in reader.columns if name not in _optional(examples)])
+        return reader, file.reader(reader.columns).read(file.file, 0)
+
+    def _job(self, keys: Keys) -> LoadedJob:
+        if self._section.get("follow"):
+            raise SourceSpecError("a Model reads files to their end; remove source.follow")
+        return job_of({**keys, "source": self._section}, self._folder)
+
+
+def _with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int) -> Keys:
+    """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
+    job, train = job_of(with_tables_as_source(keys), folder), keys.get("train", {})
+    time = event_time_of(job, ErrorLocations(job.document))
+    if not isinstance(time, EventTimeSpec):
+        span_s = rows * time.step_us / 1e6
+    elif records is not None and time.column in records.schema.names and records.num_rows > 1:
+        times = time.extract(InputRows(records, np.empty(0, np.int64)))
+        span_s = np.ptp(np.quantile(times[times > 0], [0.01, 0.99])) / 1e6 if times.any() else 0
+    else:
+        return keys
+    window = next((name for name, s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * s), "30d")
+    # A short span says little about the data that will follow.
+    if window == "1h" or (isinstance(time, EventTimeSpec) and _WINDOWS.get(window, 3_600) < 3_600):
+        return keys
+    return {**keys, "train": {**train, "metrics": {"window": window, **train.get("metrics", {})}}}
+
+
+def _optional(examples: ExampleSpec) -> set[str]:
+    """Return the columns of attributes, which the model looks up if a record lacks them."""
+    each = examples.features.features
+    return {name for one in each if getattr(one, "attribute_of", None) for name in one.columns}
+
+
+def _time_order(column: pa.RecordBatch, time: EventTimeSpec) -> Any:
+    """Return the rows in time order, with invalid times last, or an empty array if they are sorted already."""
+    rows = InputRows(column, np.empty(0, np.int64))
+    times = time.extract(rows)
+    if rows.rejections:
+        times = times.copy()
+        times[list(rows.rejections)] = np.iinfo(np.int64).max
+    return np.argsort(times, kind="stable") if (times[1:] < times[:-1]).any() else times[:0]

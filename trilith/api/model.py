@@ -1,0 +1,339 @@
+"""The public Model class, which trains and predicts in the calling process."""
+
+from __future__ import annotations
+
+import html
+import json
+import os
+from copy import deepcopy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import pyarrow as pa
+import yaml
+
+from trilith.api import saved_model
+from trilith.api.errors import NotFittedError, warn
+from trilith.api.fitted import Fitted, one_blas_thread
+from trilith.api.input_data import TableData, input_data
+from trilith.api.model_keys import check_keys, job_of, keys_of, with_tables_as_source
+from trilith.api.progress_line import progress_line
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.cluster.verdict import verdict_on
+from trilith.ingest.errors import RecordsError
+from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
+from trilith.job.problems import did_you_mean
+from trilith.model.event_time import OffsetClock
+from trilith.tools.inline import saving
+from trilith.tools.inline.predictions import predicted
+from trilith.tools.report import Run, render_page, run_page
+from trilith.tools.report.outcome import outcome
+from trilith.tools.stored_model import stored_checkpoint
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.api.input_data import FileData
+    from trilith.api.model_keys import Keys
+    from trilith.base.arrays import F32
+    from trilith.ps.store.definition import Definition
+    from trilith.tools.inline.engine import InlineEngine
+    from trilith.tools.inline.saving import EngineCopy
+
+# The members of `trilith train --json` that describe a run rather than a model.
+_OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})
+
+
+class Model:
+    """A model that trains and predicts in this process, with the same engine as a job. Not thread-safe.
+
+    >>> import trilith
+    >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
+    >>> model = trilith.Model("fm", label="click").fit(clicks)
+    >>> model.predict({"item": ["lamp", "chair"]}).round().tolist()
+    [1.0, 0.0]
+
+    kind: "logistic", "fm", "deepfm" or "dcn", or the job file's `model` section.
+    label: The column to predict, or the `label` section. A list of these gives a multi-task model.
+    time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
+    features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
+        all other columns. Without a kind, floats and timestamps are numeric, lists of floats are vectors,
+        other lists are multi-valued, and everything else, including integers, is categorical.
+    keys: Other keys of a job file, such as `statistics="auto"`. Keys of its `model`, `label` and `train`
+        sections can be passed directly, such as `dim=16`, `loss="squared"` or `passes=2`.
+
+    Data may be a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records, or a path.
+    """
+
+    def __init__(
+        self,
+        kind: str | Mapping[str, Any] = "fm",
+        *,
+        label: str | Mapping[str, Any] | Sequence[Any] | None = None,
+        time: str | Mapping[str, Any] | None = None,
+        features: Sequence[Any] | Mapping[str, Any] | None = None,
+        **keys: Any,
+    ) -> None:
+        self._given, self._folder = keys_of(kind, label, time, features, keys), Path.cwd()
+        check_keys(self._given, self._folder)
+        self._fitted: Fitted | None = None
+
+    def fit(self, data: Any, y: Any = None) -> Self:
+        """Train a new model in one pass over the data, and return it. `y` holds the labels if `data` does not.
+
+        Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
+        """
+        opened = self._opened(data, y, self._given)
+        fitted = self._new(opened)
+        fitted.train(opened, is_first=True)
+        self._fitted = fitted
+        return self
+
+    def partial_fit(self, data: Any, y: Any = None) -> Self:
+        """Train the model further, and return it.
+
+        A table that the model has trained on before is trained on again, but does not count in the metrics.
+        Of a file, only new records are read, as in a job.
+        """
+        if self._fitted is None:
+            return self.fit(data, y)
+        self._fitted.train(self._opened(data, y, self._keys), is_first=False)
+        return self
+
+    def predict(self, data: Any) -> F32:
+        """Return one probability or number for each row, in the order of the rows. Extra columns are ignored.
+
+        A multi-task model returns one column for each label, and a model with `explode` one value for each
+        item. A row with an invalid value gets NaN, with a DataWarning.
+        """
+        engine = self._engine("predict")
+        opened = input_data(data, self._keys, self._folder)
+        reader, chunks = opened.records(
+            engine.plan.examples, engine.clock.now_us(), engine.event_ts_us
+        )
+        if reader.lacks_time:
+            warn("the data has no time column, so features of the time use the current time")
+        if reader.lacks_slates:
+            warn("the data has no slate column, so all rows are predicted as one slate")
+        with one_blas_thread(), progress_line():
+            values, rejected = predicted(engine, reader, chunks)
+        for row, reason in list(rejected.items())[:1]:
+            warn(f"{len(rejected):,} rows cannot be predicted and get NaN; row {row}: {reason}")
+        return values if values.shape[1] > 1 else values[:, 0]
+
+    def predict_one(self, x: Mapping[str, Any]) -> Any:
+        """Return one record's prediction as a float, or a dict by label for a multi-task model.
+
+        A missing key is a missing value. Raises RecordsError if a value is invalid.
+        """
+        fitted = self._fitted or self._first_record(x)
+        found = fitted.single.predict(_record(x))
+        heads = fitted.engine.plan.examples.label.loss.heads
+        return dict(zip(heads, found, strict=True)) if heads else found[0]
+
+    def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
+        """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
+
+        Raises RecordsError if a value is invalid, and then leaves the model unchanged.
+        """
+        fitted, record = self._fitted or self._first_record(x), _record(x)
+        if y is not None:
+            record.update(y if isinstance(y, dict) else {fitted.label: y})
+        fitted.single.learn(record)
+        self._fitted = fitted
+
+    @property
+    def metrics(self) -> dict[str, Any]:
+        """The progressive metrics, for which each example was predicted before the model trained on it.
+
+        The keys are those of `trilith train --json`, such as auc, log_loss, rmse and verdict.
+        """
+        found = self._outcome("metrics")
+        return {key: value for key, value in found.items() if key not in _OF_A_RUN}
+
+    @property
+    def history(self) -> pa.Table:
+        """The progressive metrics by window of time, as an Arrow table.
+
+        `begin` and `end` are times, or record numbers if the model has no time. The window's length suits the
+        first data, unless you pass `metrics={"window": "1d"}`. The latest 1,000 windows are kept.
+        """
+        windows = self._outcome("history")["windows"]
+        clock = self._engine("history").plan.examples.event_time
+        kind: Any
+        step, kind = 1, pa.timestamp("us", "UTC")
+        if isinstance(clock, OffsetClock):
+            step, kind = clock.step_us, pa.int64()
+        bounds: dict[str, Any] = {
+            name: pa.array([one.pop(f"{name}_us") // step for one in windows], kind)
+            for name in ("begin", "end")
+        }
+        names = dict.fromkeys(name for one in windows for name in one)
+        return pa.table(bounds | {name: [one.get(name) for one in windows] for name in names})
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The model's settings as the keys of a job file. Once trained, they include the inferred kinds."""
+        return deepcopy({key: value for key, value in self._keys.items() if value != {}})
+
+    def embeddings(self, feature: str) -> pa.Table:
+        """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
+        engine = self._engine("embeddings")
+        known = {one.name: one for one in engine.plan.examples.features.with_fids}
+        if feature not in known:
+            raise SpecError(
+                f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
+                f"are {', '.join(known) or 'none'}"
+            )
+        table, unknown = engine.ids.embeddings(
+            known[feature], engine.plan.make_model().leading_zeros
+        )
+        if unknown:
+            warn(
+                f"{unknown:,} IDs of {feature} are null, because only their hashes are stored; a job "
+                "keeps the values of a categorical feature with keep_names: true"
+            )
+        return table
+
+    def digest(self) -> str:
+        """Return a hash of the whole model, which equals that of `trilith train --digest` on the same data."""
+        return self._engine("digest").digest()
+
+    def save(self, folder: str | os.PathLike[str]) -> None:
+        """Write the model to a folder, for `trilith.load(folder)` and `trilith serve FOLDER/job.yaml`."""
+        engine = self._engine("save")
+        if "://" in os.fspath(folder):
+            raise SpecError(f"save() writes a local folder; save there, and copy it to {folder}")
+        assert self._fitted is not None  # noqa: S101  # it has an engine
+        saved_model.save(engine, self._fitted.job, Path(folder).expanduser(), warn)
+
+    def report(self) -> str:
+        """Return the model's report as an HTML page. A notebook shows it in place of the model."""
+        engine, found = self._engine("report"), self._outcome("report")
+        clock = engine.plan.examples.event_time
+        run = Run(
+            name=engine.plan.name,
+            metrics=engine.ledger.metrics,
+            final=engine.progress(),
+            history=(),
+            job_text=yaml.safe_dump(self.settings, sort_keys=False, default_flow_style=None),
+            record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
+        )
+        shown = {key: value for key, value in found.items() if key not in _OF_A_RUN}
+        subtitle = f"{self._keys['model']['kind']}, trained on {found['examples']:,} examples"
+        return render_page(run_page(run, shown, subtitle=subtitle))
+
+    def __repr__(self) -> str:
+        kind, fitted = self._keys["model"]["kind"], self._fitted
+        if fitted is None:
+            return f"<trilith.Model {kind}, not trained>"
+        ledger = fitted.flushed().ledger
+        kinds = ", ".join(f"{one['name']} ({one['kind']})" for one in self._keys["features"])
+        verdict = verdict_on(ledger.metrics).text
+        return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
+
+    def _repr_html_(self) -> str | None:
+        if self._fitted is None or not self._fitted.flushed().ledger.metrics.totals().examples:
+            return None
+        # The frame keeps the report's styles apart from those of the notebook.
+        page = html.escape(self.report())
+        return f'<iframe srcdoc="{page}" style="width:100%;height:720px;border:0"></iframe>'
+
+    def __getstate__(self) -> dict[str, Any]:
+        fitted = self._fitted
+        model = None if fitted is None else (fitted.keys, saving.copy_of(fitted.flushed()))
+        return {"given": self._given, "folder": self._folder, "model": model}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        self._given, self._folder, self._fitted = state["given"], state["folder"], None
+        if state["model"] is not None:
+            keys, copy = state["model"]
+            job = job_of(with_tables_as_source(keys), self._folder)
+            engine = saving.from_copy(resolve(job, source=NoSource()), copy, SystemClock())
+            self._fitted = Fitted(keys, job, engine)
+
+    @property
+    def _keys(self) -> Keys:
+        return self._given if self._fitted is None else self._fitted.keys
+
+    def _engine(self, wanted: str) -> InlineEngine:
+        if self._fitted is None:
+            raise NotFittedError(
+                f"{wanted} needs a trained model; call fit, partial_fit or learn_one"
+            )
+        return self._fitted.flushed()
+
+    def _outcome(self, wanted: str) -> dict[str, Any]:
+        engine = self._engine(wanted)
+        return outcome(engine.plan.name, engine.progress(), engine.ledger.metrics, None)
+
+    def _opened(self, data: Any, y: Any, keys: Keys) -> TableData | FileData:
+        opened = input_data(data, keys, self._folder)
+        if y is not None:
+            if not isinstance(opened, TableData) or "label" not in keys:
+                raise SpecError("y needs a table and a single label; put the labels into the data")
+            opened.frame.add(keys["label"]["column"], y)
+        return opened
+
+    def _new(self, opened: TableData | FileData) -> Fitted:
+        keys = opened.keys_with_kinds()
+        # A job's warm start needs a store, but this one is never opened.
+        store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
+        plan = opened.plan(job_of(with_tables_as_source(keys) | store, self._folder))
+        keys = {key: value for key, value in keys.items() if key != "init_from"}
+        job = job_of(with_tables_as_source(keys), self._folder)
+        return Fitted(keys, job, saving.new_engine(plan, SystemClock(), warn))
+
+    def _first_record(self, x: Mapping[str, Any]) -> Fitted:
+        """Return an untrained model whose feature kinds come from one record."""
+        return self._new(TableData([_record(x)], self._given, self._folder))
+
+
+def load(
+    path: str | os.PathLike[str],
+    *,
+    job: str | os.PathLike[str] | None = None,
+    checkpoint: int | str | None = None,
+) -> Model:
+    """Open a saved model or the model of any job. Nothing is written, so the job may be running.
+
+    path: The folder of Model.save(), a job file, or the folder or URL of a checkpoint store.
+    job: The store's job file, if the store is from a release that did not record the model's settings.
+    checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
+    """
+    found = saved_model.find(os.fspath(path), None if job is None else os.fspath(job))
+    loaded = job_of(found.keys, found.folder, os.fspath(path))
+    which = None if checkpoint is None else str(checkpoint)
+    location, manifest = stored_checkpoint(found.store, which, warn)
+    plan = resolve(loaded, source=NoSource())
+    engine = saving.from_store(plan, location, manifest, SystemClock(), warn)
+    engine.ids.values.update(saved_model.read_ids(found))
+    keys, model = _as_given(found.keys), Model.__new__(Model)
+    model.__setstate__({"given": keys, "folder": found.folder, "model": None})
+    model._fitted = Fitted(keys, loaded, engine)  # noqa: SLF001
+    return model
+
+
+def model_of_copy(definition: Definition, copy: EngineCopy) -> Model:
+    """Return a Model with the state of a job that has no store."""
+    keys, model = _as_given(json.loads(definition.text)), Model.__new__(Model)
+    model.__setstate__({"given": keys, "folder": Path(definition.folder), "model": (keys, copy)})
+    return model
+
+
+def _as_given(definition: Keys) -> Keys:
+    """Return a definition's keys without the format and path of its source, which each call brings."""
+    source = {
+        key: one for key, one in definition["source"].items() if key not in ("format", "path")
+    }
+    return {**definition, "source": source}
+
+
+def _record(x: Any) -> dict[str, Any]:
+    if not hasattr(x, "keys"):
+        raise RecordsError(
+            f"a record must be a mapping such as {{'user': 7}}; found {type(x).__name__}"
+        )
+    return dict(x)

@@ -1,0 +1,194 @@
+"""Turn the arguments of Model and Job into the keys of a job file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import fields
+from datetime import date, timedelta
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.base.errors import SpecError
+from trilith.job.definition import DATA_FOLDER
+from trilith.job.document import Document
+from trilith.job.job_file import checked_job, job_schema
+from trilith.job.problems import did_you_mean
+from trilith.model.arrow import is_list, plain
+from trilith.model.models import MODELS
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.job.job_file import LoadedJob
+
+    Keys = dict[str, Any]
+    # Returns some values of a column, or None if the data has no such column.
+    ColumnOf = Callable[[str], Any]
+
+# The keys of a running job's services, which a Model does not have.
+_SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
+_LABEL_KEYS = ("positive_if", "loss")
+DEFAULT_LABEL = "label"
+
+
+def plain_keys(value: Any) -> Any:
+    """Return a setting with only the types of JSON. A function or class becomes MODULE:NAME."""
+    if isinstance(value, Mapping):
+        return {str(key): plain_keys(one) for key, one in value.items()}
+    if isinstance(value, np.generic):
+        return plain_keys(value.item())
+    if isinstance(value, list | tuple | range) or hasattr(value, "__array__"):
+        return [plain_keys(one) for one in value]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():f}s"
+    if isinstance(value, date):
+        return value.isoformat()
+    if callable(value):
+        name = f"{value.__module__}:{getattr(value, '__qualname__', '<unnamed>')}"
+        if "<" in name:
+            raise SpecError(
+                f"{name} cannot be imported by the serving processes; define the function at the top of "
+                "a module"
+            )
+        return name
+    if value is not None and not isinstance(value, str | int | float):
+        raise SpecError(f"a setting cannot be of type {type(value).__name__}: {value!r}")
+    return value
+
+
+def job_of(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
+    """Validate job keys. Paths are relative to `folder`. Raises JobFileError."""
+    return checked_job(Document(name, folder, keys, {}), os.environ)
+
+
+def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
+    """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
+    kind, label, time, features, others = plain_keys([kind, label, time, features, others])
+    keys: Keys = {"job": "model", "source": {}, "model": _section(kind, "kind")}
+    if time is not None:
+        keys["event_time"] = _section(time, "column")
+    if label is not None:
+        keys["labels" if isinstance(label, list) else "label"] = (
+            [_section(one, "column") for one in label]
+            if isinstance(label, list)
+            else _section(label, "column")
+        )
+    if features is not None:
+        keys["features"] = _entries(features)
+    options: Any = MODELS.get(str(keys["model"].get("kind")))
+    if options is None:
+        found = keys["model"].get("kind")
+        hint = did_you_mean(str(found), MODELS)
+        raise SpecError(f"there is no model kind {found}{hint}; use one of {', '.join(MODELS)}")
+    schema = job_schema()
+    homes: dict[str, str | None] = {
+        **dict.fromkeys(schema["$defs"]["TrainSection"]["properties"], "train"),
+        **{one.name: "model" for one in fields(options) if one.metadata},
+        **dict.fromkeys(_LABEL_KEYS, "label"),
+        **dict.fromkeys(schema["properties"]),
+    }
+    for name, value in others.items():
+        if name in _SERVICE_KEYS:
+            raise SpecError(
+                f"{name} concerns a running job, not its model; call save(), and add the key to the "
+                "job file that it writes"
+            )
+        if name not in homes:
+            raise SpecError(
+                f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, homes)}; "
+                "`trilith job reference` lists the keys"
+            )
+        home = homes[name]
+        if home is not None:
+            name, value = home, {name: value}
+        both = isinstance(value, dict) and isinstance(keys.get(name), dict)
+        keys[name] = keys[name] | value if both else value
+    explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
+    is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {*explode}
+    if "label" in keys or not (is_made or keys.get("labels")):
+        keys["label"] = {"column": DEFAULT_LABEL, **keys.get("label", {})}
+    return keys
+
+
+def check_keys(keys: Keys, folder: Path) -> None:
+    """Validate the keys that do not depend on the data. Raises JobFileError."""
+    entries = [one for one in keys.get("features", ()) if "kind" in one]
+    features = entries or [{"name": "item", "kind": "categorical"}]
+    job_of(with_tables_as_source({**keys, "features": features}), folder)
+
+
+def with_tables_as_source(keys: Keys) -> Keys:
+    """Return the keys with the source of a model's definition, and without the settings for reading files."""
+    kept = {key: value for key, value in keys["source"].items() if key in ("lateness", "unique")}
+    return {**keys, "source": {"format": "parquet", "path": DATA_FOLDER, **kept}}
+
+
+def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_texts: bool) -> Keys:
+    """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
+
+    names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
+    """
+    explode = keys.get("explode") or {}
+    lists = explode.get("columns") or {}
+    lists = lists if isinstance(lists, dict) else dict(zip(lists, lists, strict=True))
+    entries = keys.get("features")
+    if entries is None:
+        used = {*_used_columns(keys), *lists.values()}
+        entries = [{"name": name} for name in (*names, *lists) if name not in used or name in lists]
+        entries = list({one["name"]: one for one in entries}.values())
+    found = []
+    for entry in entries:
+        name = entry.get("column") or entry.get("name")
+        column = column_of(lists.get(name, name)) if "kind" not in entry else None
+        if column is not None and name in lists and is_list(column.type):
+            column = column.flatten()
+        guess = {"kind": "categorical"} if column is None else _kind(plain(column), are_texts)
+        found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
+    return {**keys, "features": found}
+
+
+def _kind(column: Any, are_texts: bool) -> Keys:
+    kind = column.type
+    if is_list(kind):
+        if not pt.is_floating(kind.value_type):
+            return {"kind": "multi_valued"}
+        return {"kind": "vector", "size": pc.max(pc.list_value_length(column)).as_py() or 1}
+    if are_texts and pt.is_string(kind):
+        numbers = numbers_of(column)
+        values = numbers.values[~numbers.missing]
+        is_number = np.isfinite(values).all() and (values != np.round(values)).any()
+    else:
+        is_number = pt.is_floating(kind) or pt.is_decimal(kind) or pt.is_timestamp(kind)
+    return {"kind": "numeric" if is_number else "categorical"}
+
+
+def _used_columns(keys: Keys) -> Iterator[Any]:
+    """Yield the columns that have another role than that of a feature."""
+    sections = [keys.get(name) for name in ("label", "weight", "event_time")]
+    unique, explode = keys["source"].get("unique"), keys.get("explode") or {}
+    for section in (*sections, *(keys.get("labels") or ()), _section(unique, "column")):
+        yield (section or {}).get("column")
+    yield from (explode.get("positive_in"), explode.get("positive_at"))
+    yield keys.get("train", {}).get("metrics", {}).get("impression")
+
+
+def _section(value: Any, key: str) -> Keys:
+    return value if isinstance(value, dict) else {key: value if value is None else str(value)}
+
+
+def _entries(features: Any) -> list[Keys]:
+    if isinstance(features, dict):
+        entries = [{"name": name, **_section(one, "kind")} for name, one in features.items()]
+    else:
+        entries = [
+            _section(one, "name") for one in ([features] if isinstance(features, str) else features)
+        ]
+    return entries

@@ -1,0 +1,46 @@
+"""A one-line progress display on stderr, which works in terminals and notebooks."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.base.jit.compilation import on_compile
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_FIRST_S, _EVERY_S = 2.0, 0.5
+_COMPILING = "compiling kernels, which takes up to a minute the first time"
+
+
+@contextmanager
+def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[[], None]]:
+    """Show compilations, and yield a function that shows the example count after two seconds.
+
+    The line is erased at the end. Nothing is shown if stderr goes to a file.
+    """
+    clock, width = SystemClock(), 0
+    due_s = clock.monotonic_s() + _FIRST_S
+    is_watched = "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
+
+    def write(text: str) -> None:
+        nonlocal width
+        if is_watched and (text or width):
+            sys.stderr.write(f"\r{text:{width}}\r")
+            sys.stderr.flush()
+            width = len(text)
+
+    def show() -> None:
+        nonlocal due_s
+        if (now_s := clock.monotonic_s()) >= due_s:
+            due_s = now_s + _EVERY_S
+            write(f"training: {examples():,} examples")
+
+    try:
+        with on_compile(lambda _: write(_COMPILING)):
+            yield show
+    finally:
+        write("")
