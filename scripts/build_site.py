@@ -10,6 +10,7 @@ in README.md. The exit code is 1 if a link is broken.
 from __future__ import annotations
 
 import argparse
+import json
 import logging
 import re
 import shutil
@@ -24,6 +25,12 @@ API = "docs/reference/api.md"
 _LINK = re.compile(r"\]\((?!https?:|#)([^)\s#]+)(#[^)\s]*)?\)")
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _MENU_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[(.+?)\]\((.+?)\) \|", re.MULTILINE)
+# The public classes that `trilith` does not export, by the module that defines them.
+_NEED_EXTRAS = {
+    "sklearn": ("Classifier", "Regressor"),
+    "river": ("Classifier", "Regressor"),
+    "torch.modules": ("Embedding", "EmbeddingBag"),
+}
 _LANGUAGES = {".yaml": "yaml", ".py": "python", ".proto": "protobuf", ".service": "ini"}
 # Tables keep short cells whole, and scroll on a phone.
 _STYLE = """
@@ -46,11 +53,12 @@ def is_run(command: str) -> bool:
 
 
 def first_example_end(path: Path, page: str) -> int:
-    """Return the offset at which the first example of a tutorial or guide ends, or 0 for any other page.
+    """Return the offset at which the first example of the README, a tutorial or a guide ends, or 0 for any other page.
 
     The first example consists of all code blocks before the first `##` heading that follows a code block.
     """
-    if path.parent.name not in ("tutorials", "guides") or not (first := _FENCE.search(page)):
+    has_example = path.parent.name in ("tutorials", "guides") or ROOT / path == ROOT / "README.md"
+    if not has_example or not (first := _FENCE.search(page)):
         return 0
     prose = _FENCE.sub(lambda block: " " * len(block[0]), page)
     heading = prose.find("\n## ", first.end())
@@ -83,8 +91,25 @@ def _as_page(path: Path) -> tuple[Path, str]:
     text = path.read_text("utf-8")
     if path.suffix == ".md":
         return path, with_labels(text, first_example_end(path, text))
+    if path.suffix == ".ipynb":
+        return path.with_name(f"{path.name}.md"), _notebook_page(text)
     shown = f"````{_LANGUAGES.get(path.suffix, 'text')}\n{text}````\n"
     return path.with_name(f"{path.name}.md"), f"# {path.relative_to(ROOT)}\n\n{shown}"
+
+
+def _notebook_page(notebook: str) -> str:
+    """Return a notebook's cells and their outputs as Markdown."""
+    blocks = []
+    for cell in json.loads(notebook)["cells"]:
+        source = "".join(cell["source"])
+        blocks.append(f"```python\n{source}\n```" if cell["cell_type"] == "code" else source)
+        for output in cell.get("outputs", ()):
+            data = output.get("data") or {"text/plain": output["text"]}
+            if picture := "".join(data.get("image/png", "")).strip():
+                blocks.append(f'<img alt="The plot" src="data:image/png;base64,{picture}">')
+            else:
+                blocks.append(f"```text\n{''.join(data['text/plain']).rstrip()}\n```")
+    return "\n\n".join(blocks) + "\n"
 
 
 def stage(folder: Path) -> None:
@@ -115,10 +140,11 @@ def stage(folder: Path) -> None:
         for name in trilith.__all__
     )
     entries += "".join(
-        f"::: trilith.torch.modules.{name}\n    options:\n      heading: trilith.torch.{name}\n\n"
-        for name in ("Embedding", "EmbeddingBag")
+        f"::: trilith.{module}.{name}\n    options:\n      heading: trilith.{module.partition('.')[0]}.{name}\n\n"
+        for module, names in _NEED_EXTRAS.items()
+        for name in names
     )
-    intro = "# Python API\n\nThis page lists the public names of `trilith`. The [tutorial](../tutorials/python.md) has examples.\n\n"
+    intro = "# Python API\n\nThis page lists the public names of `trilith`. The tutorials on [DataFrames](../tutorials/dataframes.md) and [jobs](../tutorials/python.md) have examples.\n\n"
     (folder / API).write_text(intro + entries, "utf-8")
     (folder / "site.css").write_text(_STYLE, "utf-8")
 

@@ -46,6 +46,15 @@ def text_of(page: Path) -> str:
     return (ROOT / page).read_text(encoding="utf-8")
 
 
+def assert_same_output(printed: str, shown: str) -> None:
+    """Compare a program's output with the documented one. A decimal's last digit may differ on another CPU."""
+    ours, theirs = (re.split(r"\s*(-?\d+\.\d+)\s*", text.strip()) for text in (printed, shown))
+    assert ours[::2] == theirs[::2], printed
+    for one, other in zip(ours[1::2], theirs[1::2], strict=True):
+        digits = max(len(number.partition(".")[2]) for number in (one, other))
+        assert float(one) == pytest.approx(float(other), abs=1.5 * 10**-digits), printed
+
+
 def anchors(page: Path) -> set[str]:
     """Return the anchors that GitHub derives from the headings of a page."""
     headings = _HEADING.findall(FENCE.sub("", text_of(page)))
@@ -97,6 +106,8 @@ def test_every_name_that_a_program_imports_is_there(page: Path) -> None:
     for _, language, block in FENCE.findall(text_of(page)):
         for node in ast.walk(ast.parse(block)) if language == "python" else ():
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("trilith"):
+                if node.module in ("trilith.sklearn", "trilith.river"):
+                    continue  # tests/api/with_pandas/test_tutorial.py runs these programs
                 module = importlib.import_module(str(node.module))
                 assert [one.name for one in node.names if not hasattr(module, one.name)] == []
 

@@ -58,7 +58,7 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
         for tag, target in set(re.findall(r'<(\w+) [^>]*?(?:href|src)="([^"]*)"', text)):
             if re.match(r"(https?:)?//", target):
                 assert tag == "a", (page, target)
-            elif not target.startswith("javascript:"):
+            elif not target.startswith(("javascript:", "data:")):
                 path, anchor = urldefrag(unquote(target))
                 there = (page.parent / path).resolve() if path else page
                 assert there.exists(), (page, target)
@@ -67,10 +67,21 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
 
 def test_the_reference_has_all_that_the_package_offers(site: Path) -> None:
     text = (site / "docs/reference/api.html").read_text("utf-8")
-    names = [*trilith.__all__, "torch.Embedding", "torch.EmbeddingBag"]
+    adapters = [
+        f"{one}.{name}" for one in ("sklearn", "river") for name in ("Classifier", "Regressor")
+    ]
+    names = [*trilith.__all__, *adapters, "torch.Embedding", "torch.EmbeddingBag"]
     assert re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text) == names
     assert "EmbeddingBag.set_time" in text
     assert "Job.serve" in text
+    assert "Model.partial_fit" in text
+
+
+def test_the_notebook_is_a_page_with_its_outputs(site: Path) -> None:
+    text = (site / "examples/quickstart.ipynb.html").read_text("utf-8")
+    assert "Better than the base-rate baseline" in text
+    assert 'src="data:image/png' in text
+    assert "cell_type" not in text
 
 
 @pytest.mark.parametrize(

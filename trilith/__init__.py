@@ -5,6 +5,7 @@ The modules trilith.sklearn, trilith.river and trilith.torch need the extras of 
 Interface: `Model` trains and predicts on tables and records, and `load` opens a stored model. `Job` trains and
 serves a model, `Loop` is a running job, and `Client` connects to a remote job. The docstrings of these classes have
 examples. Their errors derive from `TrilithError`.
+`synthetic_clicks` generates example data.
 """
 
 import sys
@@ -14,6 +15,7 @@ from trilith._moved import MovedModules
 
 if TYPE_CHECKING:
     from trilith.api.client import Client
+    from trilith.api.datasets import synthetic_clicks
     from trilith.api.errors import DataWarning, NotFittedError
     from trilith.api.job import Job
     from trilith.api.loop import Loop
@@ -78,6 +80,7 @@ __all__ = [
     "Ucb",
     "UnusableDataError",
     "load",
+    "synthetic_clicks",
 ]
 
 # The module that defines each name. Names are imported lazily, so that subpackages load independently.
@@ -115,6 +118,7 @@ _HOMES = {
     "Ucb": "trilith.serving.exploration.policies",
     "UnusableDataError": "trilith.ingest.errors",
     "load": "trilith.api.model",
+    "synthetic_clicks": "trilith.api.datasets",
 }
 # Modules that need an extra.
 _MODULES = ("river", "sklearn", "torch")

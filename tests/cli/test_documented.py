@@ -1,9 +1,10 @@
 """Run the examples in the documentation.
 
-The test of a page runs the first example of a tutorial or guide, and then every other `$ trilith` command that uses a file of
+The test of a page runs the first example of the README, a tutorial or a guide, and then every other `$ trilith` command that uses a file of
 examples/. It works in a temporary folder with a copy of examples/, and replaces the page's ports with free ones.
 
-- A block whose first line is a comment with a file name is written to that file. Other Python blocks are executed.
+- A block whose first line is a comment with a file name is written to that file. Other Python blocks are executed, and must print
+  the `text` block that follows them, if any.
 - Each command after `$ ` must succeed; it is repeated while its error says to try again. `trilith serve` keeps running until the test ends.
 - Metrics with four decimals in a table row of the shown output must match.
 - `<!-- tested by FILE::TEST -->` names another test that covers the first example, for instance because it needs a cluster.
@@ -17,9 +18,10 @@ import shlex
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, redirect_stdout
 from functools import cache
 from importlib.util import find_spec
+from io import StringIO
 from pathlib import Path
 
 import pytest
@@ -29,7 +31,7 @@ from scripts.build_site import first_example_end, is_run
 from tests.conditions import until
 from tests.e2e.serving import serving
 from tests.ports import free_port
-from tests.test_docs import FENCE, PAGES, ROOT, commands, text_of
+from tests.test_docs import FENCE, PAGES, ROOT, assert_same_output, commands, text_of
 from trilith.cli.admin.app import app as ps_admin
 from trilith.cli.app import app
 from trilith.job import load_job
@@ -47,7 +49,7 @@ _MANUAL = [page for page in PAGES if page.parent.name in ("tutorials", "guides")
 
 
 def steps(page: Path) -> list[tuple[str, str, str]]:
-    """Return the steps of a page's test: ("file", name, text), ("python", code, "") or ("command", line, shown output)."""
+    """Return the steps of a page's test: ("file", name, text), ("python", code, shown output) or ("command", line, shown output)."""
     text = text_of(page)
     end = 0 if _TESTED_BY.search(text) else first_example_end(page, text)
     found = []
@@ -57,7 +59,8 @@ def steps(page: Path) -> list[tuple[str, str, str]]:
         if is_first and (name := _FILE_NAME.match(block)):
             found.append(("file", name[1], block))
         elif is_first and language == "python":
-            found.append(("python", block, ""))
+            output = FENCE.match(text, match.end() + len("\n\n"))
+            found.append(("python", block, output[3] if output and output[2] == "text" else ""))
         else:
             typed = _COMMAND.findall(block.replace("\\\n", " "))
             found += [("command", line, shown) for line, shown in typed if is_first or is_run(line)]
@@ -127,7 +130,15 @@ def test_the_examples_of_a_page_run(
             if kind == "file":
                 Path(subject).write_text(with_free_ports(text))
             elif kind == "python":
-                exec(with_free_ports(subject), {"__name__": "__main__"})  # noqa: S102
+                with redirect_stdout(StringIO()) as output:
+                    exec(with_free_ports(subject), {"__name__": "__main__"})  # noqa: S102
+                if text:
+                    assert_same_output(output.getvalue(), text)
+                for saved in Path().glob("*/job.yaml"):  # a saved model uses the default port
+                    if "\nserve:" not in (keys := saved.read_text()):
+                        saved.write_text(
+                            keys + with_free_ports("serve: {listen: 127.0.0.1:8500}\n")
+                        )
             else:
                 printed = _ROW.findall(run(with_free_ports(subject), servers, monkeypatch))
                 for name, shown in _ROW.findall(text):
@@ -146,10 +157,17 @@ def test_every_tutorial_and_guide_starts_with_a_tested_example(page: Path) -> No
         assert re.search(r"^(\$ |```python\n(?!# \S+\n))", example, re.MULTILINE)
 
 
+def test_the_readme_starts_with_python_and_its_output() -> None:
+    kind, _, shown = steps(Path("README.md"))[0]
+    assert kind == "python"
+    assert shown.startswith("Better than the base-rate baseline")
+
+
 def test_the_first_job_answers_what_pages_ask() -> None:
     job = ROOT / "examples" / "custom-csv.yaml"
     plan = resolve(load_job(job, changes={("serve", "listen"): "127.0.0.1:0"}))
-    typed = [words for page in PAGES for _, *words in commands(page)]
+    pages = [page for page in PAGES if "trilith serve shop/job.yaml" not in text_of(page)]
+    typed = [words for page in pages for _, *words in commands(page)]
     requested = [words for words in typed if words[:1] == ["predict"] and "127.0.0.1:8500" in words]
     assert requested
     with serving(plan) as run:

@@ -62,9 +62,9 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
     return (
         *(_rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)),
-        Tile("Examples", f"{final.examples:,}", formatting.rate(per_s)),
+        Tile("Examples", f"{final.examples:,}", formatting.rate(per_s) if per_s else "trained on"),
         Tile(
-            "Rows",
+            "Embeddings",
             f"{final.rows:,}",
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),
