@@ -159,7 +159,9 @@ class OriginalIds:
 
 
 def _is_flat(feature: ValueFeature, column: Any) -> bool:
-    return not (feature.has_many or is_list(column.type) or pt.is_dictionary(column.type))
+    kind = column.type
+    is_encoded = isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType | pa.BaseExtensionType)
+    return not (feature.has_many or is_list(kind) or is_encoded)
 
 
 def _alike(parts: list[Any]) -> list[Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from datetime import time, timedelta
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,32 @@ from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_column
 
 _ACCEPTED = "pass a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records or a path"
+_PLAIN = frozenset({int, str, bool, type(None)})
 
 
 def is_table(data: object) -> bool:
     """Return whether `data` holds columns, as opposed to a path or an iterable of records."""
     return isinstance(data, Mapping) or _is_a(data, "pandas", "DataFrame") or _is_arrow(data)
+
+
+def plain_value(value: Any) -> Any:
+    """Convert a value that a record cannot hold, such as a set or a duration. Missing values become None."""
+    kind = type(value)
+    if kind in _PLAIN:
+        return value
+    if kind is float:
+        return value if value == value else None
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, np.timedelta64):
+        return plain_value(float(value / np.timedelta64(1, "s")))
+    if isinstance(value, set | frozenset):
+        return sorted(value, key=str)
+    if kind.__name__ in ("NAType", "NaTType"):
+        return None
+    if isinstance(value, time) or _is_a(value, "pandas", "Period", "Interval"):
+        return str(value)
+    return value
 
 
 class Frame:
@@ -42,7 +64,11 @@ class Frame:
                 self._columns.setdefault(str(name), data.index.get_level_values(name))
 
     def add(self, name: str, values: Any) -> None:
-        """Add or replace a column."""
+        """Add or replace the label. A column with the name of a Series in `values` is no feature by default."""
+        if getattr(values, "shape", ())[1:] == (1,) and is_table(values):
+            [(_, values)] = _columns(values)
+        origin = str(getattr(values, "name", name))
+        self.names = [one for one in self.names if one != origin]
         if _length(name, values) != self.rows:
             raise RecordsError(f"y has {len(values):,} values, but the data has {self.rows:,} rows")
         self._columns[name], self._counts[name] = values, 1
@@ -95,27 +121,41 @@ def _length(name: str, column: Any) -> int:
 
 
 def _as_arrow(name: str, column: Any) -> Any:
+    found = _converted_by_arrow(column)
+    if found is None or _needs_plain_values(found.type):
+        values = column.to_pylist() if hasattr(column, "to_pylist") else column
+        return values_column(name, [plain_value(one) for one in values])
+    return found
+
+
+def _needs_plain_values(kind: Any) -> bool:
+    if pa.types.is_dictionary(kind):
+        kind = kind.value_type
+    is_of_pandas = getattr(kind, "extension_name", "").startswith("pandas.")
+    return is_of_pandas or pa.types.is_duration(kind) or pa.types.is_time(kind)
+
+
+def _converted_by_arrow(column: Any) -> Any:
+    """Return a column as an Arrow array, or None if Arrow cannot convert it faithfully."""
     if isinstance(column, pa.Array | pa.ChunkedArray):
         return column
-    if _is_a(column, "polars", "Series") and str(column.dtype) != "Object":
-        return column.to_arrow()
+    if _is_a(column, "polars", "Series"):
+        return None if str(column.dtype) in ("Object", "Int128", "UInt128") else column.to_arrow()
     if isinstance(column, np.ndarray) and column.ndim == 2:
         column = column[:, 0] if column.shape[1] == 1 else list(column)
     is_typed = str(getattr(column, "dtype", "object")).lower() != "object"
     try:
         found: Any = pa.array(column, from_pandas=True)
     except (pa.ArrowException, OverflowError, TypeError, ValueError):
-        pass
-    else:
-        # Among Python objects, Arrow silently turns booleans into floats and numbers into times.
-        if is_typed or not (pa.types.is_floating(found.type) or pa.types.is_temporal(found.type)):
-            return found
-    return values_column(name, list(column))
+        return None
+    # Among Python objects, Arrow silently turns booleans into floats and numbers into times.
+    is_doubtful = pa.types.is_floating(found.type) or pa.types.is_temporal(found.type)
+    return found if is_typed or not is_doubtful else None
 
 
 def _is_arrow(data: object) -> bool:
     return hasattr(data, "__arrow_c_stream__") or _is_a(data, "polars", "LazyFrame")
 
 
-def _is_a(data: object, module: str, name: str) -> bool:
-    return isinstance(data, getattr(sys.modules.get(module), name, ()))
+def _is_a(data: object, module: str, *names: str) -> bool:
+    return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))

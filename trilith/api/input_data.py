@@ -129,7 +129,8 @@ class TableData:
         wanted = [*examples.columns, *examples.optional_columns]
         available = [name for name in wanted if self._has(name)]
         reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has)
-        self._check([name for name in reader.columns if name not in _optional(examples)])
+        if self.frame.names or self.frame.rows:  # an empty list of records has no columns
+            self._check([name for name in reader.columns if name not in _optional(examples)])
         table = self.frame.table(reader.columns)
         for name in (name for name in reader.columns if not self._has(name)):
             table = table.append_column(name, pa.nulls(table.num_rows))
@@ -151,6 +152,9 @@ class TableData:
         return MemorySource(table, [name]).selected(one_batch(table))
 
     def _sample(self, name: str) -> Any:
+        table = self.frame.table([name])
+        if name in table.column_names and pa.types.is_dictionary(table[name].type):
+            return table[name].slice(0, _SAMPLED_ROWS).combine_chunks()  # a source would decode it
         return self._whole(name, _SAMPLED_ROWS).column(0) if self._has(name) else None
 
     def _has(self, name: str) -> bool:

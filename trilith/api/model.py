@@ -15,6 +15,7 @@ import yaml
 from trilith.api import saved_model
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted, one_blas_thread
+from trilith.api.frames import plain_value
 from trilith.api.input_data import TableData, input_data
 from trilith.api.model_keys import check_keys, job_of, keys_of, with_tables_as_source
 from trilith.api.progress_line import progress_line
@@ -59,7 +60,7 @@ class Model:
     label: The column to predict, or the `label` section. A list of these gives a multi-task model.
     time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
     features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
-        all other columns. Without a kind, floats and timestamps are numeric, lists of floats are vectors,
+        all other columns except timestamps. Without a kind, floats and durations are numeric, lists of floats are vectors,
         other lists are multi-valued, and everything else, including integers, is categorical.
     keys: Other keys of a job file, such as `statistics="auto"`. Keys of its `model`, `label` and `train`
         sections can be passed directly, such as `dim=16`, `loss="squared"` or `passes=2`.
@@ -271,6 +272,8 @@ class Model:
 
     def _opened(self, data: Any, y: Any, keys: Keys) -> TableData | FileData:
         opened = input_data(data, keys, self._folder)
+        if isinstance(y, str):
+            raise SpecError(f"y takes the labels themselves; pass label={y!r} to Model instead")
         if y is not None:
             if not isinstance(opened, TableData) or "label" not in keys:
                 raise SpecError("y needs a table and a single label; put the labels into the data")
@@ -332,8 +335,8 @@ def _as_given(definition: Keys) -> Keys:
 
 
 def _record(x: Any) -> dict[str, Any]:
-    if not hasattr(x, "keys"):
+    if not hasattr(x, "items"):
         raise RecordsError(
             f"a record must be a mapping such as {{'user': 7}}; found {type(x).__name__}"
         )
-    return dict(x)
+    return {str(name): plain_value(value) for name, value in x.items()}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import KeysView, Mapping
 from dataclasses import fields
 from datetime import date, timedelta
 from typing import TYPE_CHECKING, Any
@@ -12,12 +12,14 @@ import numpy as np
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.api.errors import warn
 from trilith.base.errors import SpecError
 from trilith.job.definition import DATA_FOLDER
 from trilith.job.document import Document
 from trilith.job.job_file import checked_job, job_schema
 from trilith.job.problems import did_you_mean
 from trilith.model.arrow import is_list, plain
+from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.models import MODELS
 from trilith.model.numbers import numbers_of
 
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 _SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
 _LABEL_KEYS = ("positive_if", "loss")
 DEFAULT_LABEL = "label"
+# A bucket boundary below every value of a numeric feature.
+_BELOW_ALL = -LARGEST_INPUT
 
 
 def plain_keys(value: Any) -> Any:
@@ -43,7 +47,7 @@ def plain_keys(value: Any) -> Any:
         return {str(key): plain_keys(one) for key, one in value.items()}
     if isinstance(value, np.generic):
         return plain_keys(value.item())
-    if isinstance(value, list | tuple | range) or hasattr(value, "__array__"):
+    if isinstance(value, list | tuple | range | KeysView) or hasattr(value, "__array__"):
         return [plain_keys(one) for one in value]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
@@ -106,6 +110,8 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
                 f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, homes)}; "
                 "`trilith job reference` lists the keys"
             )
+        if name == "weight" and isinstance(value, str):
+            value = {"column": value}
         home = homes[name]
         if home is not None:
             name, value = home, {name: value}
@@ -140,6 +146,7 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
     lists = explode.get("columns") or {}
     lists = lists if isinstance(lists, dict) else dict(zip(lists, lists, strict=True))
     entries = keys.get("features")
+    are_listed = entries is not None
     if entries is None:
         used = {*_used_columns(keys), *lists.values()}
         entries = [{"name": name} for name in (*names, *lists) if name not in used or name in lists]
@@ -147,15 +154,38 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
     found = []
     for entry in entries:
         name = entry.get("column") or entry.get("name")
+        if "kind" not in entry and name in (keys.get("computed") or ()):
+            raise SpecError(
+                f"{name} is computed, so its kind is unknown; give it, as in features={{{name!r}: 'numeric'}}"
+            )
         column = column_of(lists.get(name, name)) if "kind" not in entry else None
+        if column is not None and not are_listed and pt.is_timestamp(column.type):
+            warn(f"the timestamps in {name} are not used; pass time={name!r}, or list the features")
+            continue
         if column is not None and name in lists and is_list(column.type):
             column = column.flatten()
-        guess = {"kind": "categorical"} if column is None else _kind(plain(column), are_texts)
+        guess = {"kind": "categorical"} if column is None else _kind(name, column, are_texts)
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
+    if not found:
+        raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
+    if any("kind" not in one for one in entries):
+        found += _intercept(found)
     return {**keys, "features": found}
 
 
-def _kind(column: Any, are_texts: bool) -> Keys:
+def _intercept(entries: list[Keys]) -> list[Keys]:
+    """Return a feature with one ID if all others are numbers, because per-example training needs an ID."""
+    numbers = [one for one in entries if one["kind"] == "numeric"]
+    if not numbers or any(one["kind"] not in ("numeric", "vector", "text") for one in entries):
+        return []
+    column = numbers[0].get("column") or numbers[0]["name"]
+    return [
+        {"name": "_intercept", "kind": "bucketised", "column": column, "boundaries": [_BELOW_ALL]}
+    ]
+
+
+def _kind(name: str, column: Any, are_texts: bool) -> Keys:
+    is_category, column = pt.is_dictionary(column.type), plain(column)
     kind = column.type
     if is_list(kind):
         if not pt.is_floating(kind.value_type):
@@ -166,8 +196,21 @@ def _kind(column: Any, are_texts: bool) -> Keys:
         values = numbers.values[~numbers.missing]
         is_number = np.isfinite(values).all() and (values != np.round(values)).any()
     else:
-        is_number = pt.is_floating(kind) or pt.is_decimal(kind) or pt.is_timestamp(kind)
+        is_number = not is_category and (pt.is_floating(kind) or pt.is_decimal(kind))
+        if is_number and _are_integers_with_gaps(column):
+            warn(
+                f"{name} has only integers and missing values, and is treated as numeric; set its "
+                "kind in `features`, to categorical if it holds IDs"
+            )
     return {"kind": "numeric" if is_number else "categorical"}
+
+
+def _are_integers_with_gaps(column: Any) -> bool:
+    """Return whether floats look like an integer column that pandas converted because of missing values."""
+    numbers = numbers_of(column)
+    values = numbers.values[~numbers.missing]
+    is_flag = len(np.unique(values)) <= 2  # as good a number as an ID
+    return bool(not is_flag and len(values) < len(column) and (values == np.round(values)).all())
 
 
 def _used_columns(keys: Keys) -> Iterator[Any]:

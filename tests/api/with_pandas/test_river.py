@@ -1,0 +1,60 @@
+"""The River estimators: River's own checks, and its progressive validation."""
+
+from __future__ import annotations
+
+import doctest
+
+import pytest
+from river import checks, compose, datasets, evaluate, metrics
+
+import trilith
+import trilith.river
+from trilith.river import Classifier, Regressor
+
+pytestmark = pytest.mark.system
+
+
+@pytest.mark.filterwarnings("ignore:features that the first record")  # one check adds features
+@pytest.mark.parametrize("estimator", [Classifier, Regressor])
+def test_the_checks_of_river_pass(estimator):
+    assert not estimator()._unit_test_skips()
+    checks.check_estimator(estimator())
+
+
+def test_progressive_validation_of_a_pipeline():
+    pipeline = compose.Discard("ip_in_url") | Classifier(dim=4)
+    assert evaluate.progressive_val_score(datasets.Phishing(), pipeline, metrics.F1()).get() > 0.85
+
+
+def test_progressive_validation_of_a_regressor():
+    pipeline = compose.Discard("ordinal_date") | Regressor()
+    error = evaluate.progressive_val_score(datasets.TrumpApproval(), pipeline, metrics.MAE())
+    assert error.get() < 1
+
+
+def test_a_clone_keeps_the_settings_and_forgets_the_training():
+    classifier = Classifier(dim=4, features=["user"])
+    classifier.learn_one({"user": 1}, True)
+    clone = classifier.clone()
+    assert clone.predict_proba_one({"user": 1}) != classifier.predict_proba_one({"user": 1})
+    clone.learn_one({"user": 1}, True)
+    assert clone.model.digest() == classifier.model.digest()
+
+
+def test_a_feature_that_the_first_record_lacked_is_reported_once():
+    classifier = Classifier()
+    classifier.learn_one({0: "a"}, True)
+    with pytest.warns(trilith.DataWarning, match="ignored, such as 'price'"):
+        classifier.learn_one({0: "a", "price": 1.5}, False)
+    classifier.learn_one({0: "a", "price": 1.5}, False)
+
+
+def test_a_label_that_is_not_binary_is_rejected():
+    with pytest.raises(ValueError, match="must be True or False, not 'cat'"):
+        Classifier().learn_one({"user": 1}, "cat")
+
+
+def test_the_examples_in_the_docstrings_run():
+    failed, attempted = doctest.testmod(trilith.river, verbose=False)
+    assert attempted
+    assert not failed
