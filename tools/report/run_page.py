@@ -49,7 +49,9 @@ def run_page(
         metrics=tuple(
             (name, shown(name, value))
             for name, value in found.items()
-            if isinstance(value, int | float) and not isinstance(value, bool)
+            if isinstance(value, int | float)
+            and not isinstance(value, bool)
+            and (name != "event_ts_us" or run.record_us is None)  # simulated times mean nothing
         ),
         sources=(("The job file", run.job_text),),
     )

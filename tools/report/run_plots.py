@@ -152,13 +152,13 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
         lines.append(Series("admitted so far", times, admitted, 2))
         lines.append(Series("expired so far", times, expired, 1))
     return Plot(
-        "Rows",
-        "Each ID has an embedding row from its admission until it expires.",
+        "Embeddings",
+        "Each ID has an embedding from its admission until it expires.",
         line_chart(
             LineChart(
-                "Rows live, admitted so far and expired so far",
+                "Embeddings live, admitted so far and expired so far",
                 SINCE_START,
-                "rows",
+                "embeddings",
                 tuple(reversed(lines)),
                 from_zero=True,
             )

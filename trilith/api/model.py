@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 # The members of `trilith train --json` that describe a run rather than a model.
 _OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})
+# The metrics of parallel training, which the report of a Model leaves out.
+_OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
 
 
 class Model:
@@ -222,7 +224,7 @@ class Model:
             job_text=yaml.safe_dump(self.settings, sort_keys=False, default_flow_style=None),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
-        shown = {key: value for key, value in found.items() if key not in _OF_A_RUN}
+        shown = {key: found[key] for key in found if key not in _OF_A_RUN | _OF_WORKERS}
         subtitle = f"{self._keys['model']['kind']}, trained on {found['examples']:,} examples"
         return render_page(run_page(run, shown, subtitle=subtitle))
 
@@ -240,7 +242,7 @@ class Model:
             return None
         # The frame keeps the report's styles apart from those of the notebook.
         page = html.escape(self.report())
-        return f'<iframe srcdoc="{page}" style="width:100%;height:720px;border:0"></iframe>'
+        return f'<iframe srcdoc="{page}" style="width:100%;height:920px;border:0"></iframe>'
 
     def __getstate__(self) -> dict[str, Any]:
         fitted = self._fitted
