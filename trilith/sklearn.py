@@ -78,28 +78,39 @@ class _Estimator(BaseEstimator):
         table = self._examples(X, y, sample_weight)
         if self.shuffle and self.time is None:
             table = table.take(check_random_state(self.random_state).permutation(len(table)))
-        passes = self.passes
-        if passes is None:
-            passes = min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)
-        self.model_ = self._new_model(table, passes).fit(table)
+        model = self._new_model(table).fit(table)
+        # Statistics and histories, which repeated rows would distort, need a time.
+        if "passes" not in model.settings["train"] and not model.settings.get("event_time"):
+            for _ in range(1, min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)):
+                model.partial_fit(table)
+        self.model_ = model
         return self
 
     def _partial_fit(self, table: pa.Table) -> Self:
-        model = self.model_ if self.__sklearn_is_fitted__() else self._new_model(table, passes=1)
+        model = self.model_ if self.__sklearn_is_fitted__() else self._new_model(table)
         self.model_ = model.partial_fit(table)
         return self
 
     def _predict(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
-        return self.model_.predict(self._table(X, reset=False)).astype(np.float64)
+        values = self.model_.predict(self._table(X, reset=False)).astype(np.float64)
+        for row in np.flatnonzero(np.isnan(values))[:1]:
+            raise ValueError(
+                f"row {row} of X has an invalid value; the DataWarning gives the reason"
+            )
+        return values
 
-    def _new_model(self, table: pa.Table, passes: int) -> trilith.Model:
+    def _new_model(self, table: pa.Table) -> trilith.Model:
         seed = self.random_state
         if not isinstance(seed, int | np.integer):
             seed = check_random_state(seed).randint(2**31 - 1)
-        keys: dict[str, Any] = {"loss": self._loss, "passes": passes, "seed": seed}
-        if self.dim is not None:
-            keys["dim"] = self.dim
+        keys: dict[str, Any] = {
+            "loss": self._loss,
+            "dim": self.dim,
+            "passes": self.passes,
+            "seed": seed,
+        }
+        keys = {key: value for key, value in keys.items() if value is not None}
         self._weighted = _WEIGHT in table.column_names
         if self._weighted:
             keys["weight"] = {"column": _WEIGHT}
@@ -173,7 +184,8 @@ class Classifier(ClassifierMixin, _Estimator):
         features: The features, as for `trilith.Model`. None uses all columns.
         time: The column with the event time. Rows are then trained on in time order.
         dim: The size of each embedding. None uses the default of the model.
-        passes: The number of passes of `fit`. None makes one pass, or up to 10 over fewer than 2,000 rows.
+        passes: The number of passes over the data of each call. None means one, but `fit` then makes up to 10
+            over fewer than 2,000 rows, if there is no `time`.
         shuffle: Whether `fit` shuffles the rows if there is no `time`.
         random_state: The seed for the shuffle and the initial weights.
         settings: Any other keyword arguments of `trilith.Model`.
@@ -197,7 +209,7 @@ class Classifier(ClassifierMixin, _Estimator):
         return tags
 
     def partial_fit(self, X: Any, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
-        """Continue training with one pass over the rows. The first call needs `classes` unless `y` has both."""
+        """Continue training. The first call needs `classes` unless `y` has both."""
         return self._partial_fit(self._examples(X, y, sample_weight, classes))
 
     def predict_proba(self, X: Any) -> NDArray[np.float64]:
@@ -244,7 +256,7 @@ class Regressor(RegressorMixin, _Estimator):
     _loss = "squared"
 
     def partial_fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Continue training with one pass over the rows."""
+        """Continue training on more rows."""
         return self._partial_fit(self._examples(X, y, sample_weight))
 
     def predict(self, X: Any) -> NDArray[np.float64]:

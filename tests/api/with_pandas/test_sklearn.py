@@ -110,6 +110,25 @@ def test_partial_fit_continues_and_keeps_its_classes():
         classifier.partial_fit(X[:1], y[:1], sample_weight=[2])
 
 
+@pytest.mark.parametrize(
+    ("parameters", "examples"),
+    [({}, 1_100), ({"passes": 2}, 400), ({"time": "ts", "settings": {"statistics": "auto"}}, 200)],
+)
+def test_only_a_plain_fit_repeats_a_small_data_set(parameters, examples):
+    X, y = clicks(200)
+    X["ts"] = 1_700_000_000 + X.index
+    classifier = Classifier(**parameters).fit(X[:100], y[:100]).partial_fit(X[100:], y[100:])
+    assert classifier.model_.metrics["examples"] == examples
+
+
+def test_a_row_that_cannot_be_predicted_gets_no_class():
+    X, y = clicks(100)
+    classifier = Classifier().fit(X, y)
+    X.loc[3, "price"] = np.inf
+    with pytest.warns(trilith.DataWarning), pytest.raises(ValueError, match="row 3 of X"):
+        classifier.predict(X)
+
+
 def test_sample_weights_move_the_prediction():
     X, y = [["a"]] * 1_000, np.arange(1_000) % 2
     classifier = Classifier("logistic").fit(X, y, sample_weight=1 + 3 * y)
