@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import warnings
 import weakref
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -17,15 +16,13 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trilith.base.errors import NonFiniteGradientError
-from trilith.model.kernels.embedding import scatter
-from trilith.model.lookup import LookupBuilder
 from trilith.ps.gradients import GRADIENT_LIMIT, check_gradient
-from trilith.ps.messages import RowGradients
 from trilith.ps.table.arrays import for_kernel
+from trilith.torch.hinted import Total, summed
 from trilith.torch.optimizers import matching_optimizer, usable_rate
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.ps.optimizers import Optimizer
     from trilith.torch.ids import Ids
     from trilith.torch.storage import Storage
@@ -34,7 +31,6 @@ if TYPE_CHECKING:
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
 _MOST_PASSES = 256
 _MOST_MISSED_STEPS = 8
-_FIRST_COLUMN = np.zeros(1, np.int64)
 
 # The accumulator of each handle, by the handle's id().
 _accumulators: weakref.WeakValueDictionary[int, Accumulator] = weakref.WeakValueDictionary()
@@ -42,9 +38,10 @@ _optimizer_steps = 0
 
 
 class _Occurrences(NamedTuple):
-    """The gradient of one lookup: uint64[n] keys, which may repeat, and float32[n, dim]."""
+    """The gradient of one lookup: uint64[n] keys, which may repeat, their row hints, and float32[n, dim]."""
 
     keys: U64
+    hints: I64
     grads: F32
     strings: dict[int, str]
 
@@ -55,15 +52,15 @@ class Accumulator:
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
         self.handle: torch.Tensor | None = None
-        self._builder = LookupBuilder({})
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
         # to add them to _total.
         self._running: list[_Occurrences | None] = []
         self._finished: list[_Occurrences | None] = []
-        self._total: RowGradients | None = None
+        self._total: Total | None = None
         self._strings: dict[int, str] = {}
         self._norm = 0.0
+        self._bound = math.inf  # on the total's elements; _norm is clamped to the handle's dtype
         self._dropped_in_eval = False
         self._expects_first_step = True
         self._passes = self._missed_steps = self._last_optimizer_step = 0
@@ -72,13 +69,19 @@ class Accumulator:
         return Accumulator, (self.storage,)
 
     def track(
-        self, handle: torch.Tensor, ids: Ids, kept: Bool | None, rows: torch.Tensor, training: bool
+        self,
+        handle: torch.Tensor,
+        ids: Ids,
+        hints: I64,
+        kept: Bool | None,
+        rows: torch.Tensor,
+        training: bool,
     ) -> torch.Tensor:
         """Connect the rows of a lookup to autograd. kept: A mask of the IDs that are not padding."""
         if handle is not self.handle:
             self._attach(handle)
         tracked: torch.Tensor = _Lookup.apply(  # type: ignore[no-untyped-call]
-            handle, (self, ids if training else None, kept, rows)
+            handle, (self, ids if training else None, hints, kept, rows)
         )
         return tracked
 
@@ -110,16 +113,18 @@ class Accumulator:
         handle.register_hook(before)  # type: ignore[no-untyped-call]
         handle.register_post_accumulate_grad_hook(after)  # type: ignore[no-untyped-call]
 
-    def add(self, ids: Ids | None, kept: Bool | None, grad: torch.Tensor) -> None:
+    def add(self, ids: Ids | None, hints: I64, kept: Bool | None, grad: torch.Tensor) -> None:
         """Record the gradient of one lookup. ids: None in eval() mode."""
         if ids is None:
             self._running.append(None)
             return
-        grads = grad.to("cpu", torch.float32).numpy(force=True).reshape(-1, grad.shape[-1])
+        if grad.dtype != torch.float32:
+            grad = grad.to("cpu", torch.float32)
+        grads = grad.numpy(force=True).reshape(-1, grad.shape[-1])
         keys = ids.keys
         if kept is not None:
-            keys, grads = keys[kept], grads[kept]
-        self._running.append(_Occurrences(keys, grads, ids.strings))
+            keys, hints, grads = keys[kept], hints[kept], grads[kept]
+        self._running.append(_Occurrences(keys, hints, for_kernel(grads), ids.strings))
 
     def finish_pass(self) -> None:
         self._finished, self._running = self._running, []
@@ -138,7 +143,7 @@ class Accumulator:
         if handle is None or self._total is None:
             self._clear()
             return
-        norm = math.sqrt(np.vdot(self._total.grads, self._total.grads))
+        norm = self._bound = math.sqrt(np.vdot(self._total.grads, self._total.grads))
         if math.isfinite(norm):  # keep it finite and distinct from a cleared gradient
             limits = torch.finfo(handle.dtype)
             norm = min(max(norm, limits.tiny), limits.max)
@@ -161,30 +166,18 @@ class Accumulator:
                 stacklevel=3,
             )
 
-    def _summed(self, lookups: list[_Occurrences]) -> RowGradients:
+    def _summed(self, lookups: list[_Occurrences]) -> Total:
         """Return the total plus the gradients of these lookups, with one row for each key."""
-        total = self._total
-        parts = [one.keys for one in lookups]
-        if total is not None:
-            parts.insert(0, total.fids)
-        keys, inverse = self._builder.unique(parts[0] if len(parts) == 1 else np.concatenate(parts))
-        width = self.storage.settings.embedding_dim
-        grads = np.zeros((keys.size, width), np.float32)
-        begin = 0 if total is None else total.fids.size
-        if self.storage.settings.min_count > 1:
-            counts = np.bincount(inverse[begin:], minlength=keys.size).astype(np.uint32)
-        else:  # only the frequency filter reads the counts
-            counts = np.zeros(keys.size, np.uint32)
-        if total is not None:  # its keys are unique, so they keep their positions
-            grads[:begin] = total.grads
-            counts[:begin] += total.counts
-        for one in lookups:
-            n = one.keys.size
-            source, rows = for_kernel(one.grads).reshape(-1), inverse[begin : begin + n]
-            unused = np.empty(n, np.float32)
-            scatter(unused, source, np.float32(1), _FIRST_COLUMN, rows, width, 0, grads.reshape(-1))
-            begin += n
-        return RowGradients(keys, grads, counts)
+        before = self._total
+        parts = [one[:3] for one in lookups]
+        if before is not None:
+            parts.insert(0, before[:3])
+        if len(parts) == 1:
+            return summed(*parts[0])
+        total = summed(*map(np.concatenate, zip(*parts, strict=True)))
+        if before is not None:  # its keys keep their positions, and were counted once each
+            total.counts[: before.keys.size] += before.counts - 1
+        return total
 
     def _follow_handle(self) -> None:
         """Apply to the total what zero_grad(), clipping or unscaling did to the handle's gradient."""
@@ -194,7 +187,7 @@ class Accumulator:
             self._total, self._strings = None, {}
         elif norm != self._norm:
             self._total = _scaled(self._total, norm / self._norm)
-            self._norm = norm
+            self._norm, self._bound = norm, math.inf
 
     def _clear(self) -> None:
         self._total, self._strings, self._running = None, {}, []
@@ -203,7 +196,7 @@ class Accumulator:
 
     def prepare_step(
         self, source: torch.optim.Optimizer, group: dict[str, Any]
-    ) -> tuple[RowGradients, Optimizer] | None:
+    ) -> tuple[Total, Optimizer] | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
         self._follow_handle()
         total, storage = self._total, self.storage
@@ -226,8 +219,10 @@ class Accumulator:
             total = _scaled(total, factor)
         if not math.isfinite(self._norm):
             raise NonFiniteGradientError("a trilith.torch embedding", GRADIENT_LIMIT)
-        check_gradient("a trilith.torch embedding", total.grads)
-        storage.check_room(total.fids)
+        # No element exceeds the norm, so most steps need no scan. The margin covers rounding.
+        if abs(factor) != 1.0 or not self._bound < GRADIENT_LIMIT / 2:
+            check_gradient("a trilith.torch embedding", total.grads)
+        storage.check_room(total.keys)
         lr = float(group["lr"] if storage.lr is None else storage.lr)
         if storage.optimizer is not None:
             return total, storage.optimizer.with_learning_rate(usable_rate(lr))
@@ -236,7 +231,7 @@ class Accumulator:
             optimizer = matching_optimizer(source, group, lr, 1)
         return total, optimizer
 
-    def step(self, prepared: tuple[RowGradients, Optimizer] | None) -> None:
+    def step(self, prepared: tuple[Total, Optimizer] | None) -> None:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
         if prepared is not None:
             self.storage.step(prepared[0], self._strings, prepared[1])
@@ -248,19 +243,19 @@ class _Lookup(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, handle: torch.Tensor, lookup: tuple[Any, ...]) -> torch.Tensor:
-        ctx.accumulator, ctx.ids, ctx.kept, rows = lookup
+        ctx.accumulator, ctx.ids, ctx.hints, ctx.kept, rows = lookup
         ctx.zero = torch.zeros_like(handle)
         return rows  # type: ignore[no-any-return]
 
     @staticmethod
     def backward(ctx: Any, grad: torch.Tensor) -> tuple[torch.Tensor, None]:
-        ctx.accumulator.add(ctx.ids, ctx.kept, grad)
+        ctx.accumulator.add(ctx.ids, ctx.hints, ctx.kept, grad)
         return ctx.zero, None
 
 
-def _scaled(gradients: RowGradients, factor: float) -> RowGradients:
+def _scaled(gradients: Total, factor: float) -> Total:
     with np.errstate(all="ignore"):  # the step reports non-finite gradients
-        return replace(gradients, grads=gradients.grads * np.float32(factor))
+        return gradients._replace(grads=gradients.grads * np.float32(factor))
 
 
 def _step_tables(optimizer: torch.optim.Optimizer) -> None:

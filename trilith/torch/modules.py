@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
+from trilith.torch import hinted
 from trilith.torch.gradients import Accumulator
 from trilith.torch.ids import common_type, parse_ids
 from trilith.torch.optimizers import named_optimizer
@@ -171,7 +172,8 @@ class _TableModule(nn.Module):
             )
         parsed = parse_ids(ids)
         known = common_type(self._storage.id_type, self._padding.id_type)
-        return parsed._replace(id_type=common_type(known, parsed.id_type))
+        id_type = common_type(known, parsed.id_type)
+        return parsed if id_type == parsed.id_type else parsed._replace(id_type=id_type)
 
     def _without_padding(self, ids: Ids) -> Bool | None:
         """Return a mask of the IDs that are not padding, or None if there is no padding among them."""
@@ -182,17 +184,18 @@ class _TableModule(nn.Module):
 
     def _look_up(self, ids: Ids, kept: Bool | None, shape: tuple[int, ...]) -> torch.Tensor:
         """Return the embeddings of the IDs, with shape (*shape, embedding_dim)."""
-        weights = self._storage.table.pull(ids.keys)
+        weights, hints = hinted.pull(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
         handle = self.handle
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
-        rows = rows.to(handle.device, handle.dtype)
+        if not handle.is_cpu or handle.dtype != torch.float32:
+            rows = rows.to(handle.device, handle.dtype)
         if not (handle.requires_grad and torch.is_grad_enabled()):
             return rows
         if self.training:
             self._storage.id_type = ids.id_type
-        return self._accumulator.track(handle, ids, kept, rows, self.training)
+        return self._accumulator.track(handle, ids, hints, kept, rows, self.training)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         self._accumulator.warn_if_never_stepped()

@@ -15,6 +15,7 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd, optimizer_from_mapping
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.table import SlotPolicy, Table, TableSpec
+from trilith.torch import hinted
 from trilith.torch.ids import common_type
 from trilith.torch.optimizers import optimizer_settings
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.messages import RowGradients
     from trilith.ps.optimizers import Optimizer
     from trilith.torch.ids import Ids, IdType
 
@@ -117,15 +117,14 @@ class Storage:
             error.args = (f"the embedding is full at {error.capacity_rows:,} IDs; {advice}",)
             raise
 
-    def step(self, gradients: RowGradients, strings: dict[int, str], optimizer: Optimizer) -> None:
+    def step(self, total: hinted.Total, strings: dict[int, str], optimizer: Optimizer) -> None:
         """Apply one optimizer step, then free some expired rows. Call check_room() first."""
         if optimizer.kind != self.table.spec.optimizer.kind:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
             self.table.set_optimizer(optimizer)
-        table, keys = self.table, gradients.fids
-        created, _ = table.push(gradients, now_s=table.clock_s)
-        if created and strings:
+        table, keys = self.table, total.keys
+        if hinted.push(table, total) and strings:
             self._strings.update((key, strings[key]) for key in keys[table.contains(keys)].tolist())
         self.steps += 1
         now = table.clock_s + (self.settings.ttl_s is None)

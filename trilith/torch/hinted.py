@@ -1,0 +1,80 @@
+"""Read and update a table with row hints, which save an SGD step its second hash lookup (ADR 0088)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.base.jit.direct import compiled_for
+from trilith.ps.kernels.optimize import SGD
+from trilith.ps.messages import RowGradients
+from trilith.torch.kernels.rows import descend_rows, read_rows, sum_by_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.ps.table import Table
+
+# A sparse hash table avoids mispredicted branches, as long as it fits in the CPU's cache.
+_BUCKETS_PER_KEY = 8
+_MOST_SPARSE_BUCKETS = 1 << 16
+
+_compiled: dict[object, Callable[..., int]] = {}
+
+
+class Total(NamedTuple):
+    """Unique keys, with their row hints, summed float32[n, dim] gradients and numbers of occurrences."""
+
+    keys: U64
+    hints: I64
+    grads: F32
+    counts: U32
+
+
+def pull(table: Table, keys: U64) -> tuple[F32, I64]:
+    """Return the result of table.pull() for contiguous keys, and each key's row hint."""
+    rows = table.rows
+    weights = np.empty((keys.size, rows.layout.width), np.float32)
+    hints = np.empty(keys.size, np.int64)
+    out, scratch = weights.ravel(), (np.empty_like(keys), np.empty_like(hints))
+    if _call(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch):
+        missing = np.flatnonzero(hints < 0)
+        weights[missing] = table.pull(keys[missing])
+    return weights, hints
+
+
+def summed(keys: U64, hints: I64, grads: F32) -> Total:
+    """Sum the float32[n, dim] gradients of equal keys into new arrays, in order of first occurrence."""
+    n, width = grads.shape
+    size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
+    buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
+    unique, first_hints = np.empty(n, np.uint64), np.empty(n, np.int64)
+    sums, counts = np.empty((n, width), np.float32), np.empty(n, np.uint32)
+    outputs = unique, first_hints, sums.ravel(), counts
+    u = _call(sum_by_key, keys, hints, grads.ravel(), width, buckets, *outputs)
+    return Total(unique[:u], first_hints[:u], sums[:u], counts[:u])
+
+
+def push(table: Table, total: Total) -> int:
+    """Apply a step like table.push() at the table's current time. Return the number of rows created."""
+    keys, hints, grads, counts = total
+    rows, now_s = table.rows, table.clock_s
+    if rows.policies.optimizer_kind == SGD:
+        skipped = np.empty(keys.size, np.int64)
+        parts = rows.reading, rows.layout, rows.policies
+        n = _call(descend_rows, *parts, keys, hints, grads.ravel(), rows.epoch, skipped)
+        if not n:
+            table.admission.advance(now_s)
+            return 0
+        if n < keys.size:
+            keys, grads, counts = (one.take(skipped[:n], 0) for one in (keys, grads, counts))
+    return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
+
+
+def _call(kernel: Any, *arguments: object) -> int:
+    """Call a kernel without numba's dispatch. Arrays must be contiguous and have the declared types."""
+    if kernel not in _compiled:
+        _compiled[kernel] = compiled_for(kernel, arguments)
+    return _compiled[kernel](*arguments)

@@ -1,0 +1,249 @@
+"""Kernels that carry row numbers from a lookup to its update, so that each key is searched only once.
+
+A row hint is the row that held a key at its lookup, or -1. Rows can be freed or reused before the update, so
+the update verifies each hint. All keys of a table share the policy of slot 0.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.base.arrays import F32, I32, I64, U32, U64, Int
+from trilith.base.jit.decorators import inlined, kernel
+from trilith.model.kernels.embedding import add_scaled
+from trilith.ps.kernels.hashing import mix64
+from trilith.ps.kernels.index import (
+    ANY_PLACE,
+    CLOCK_S,
+    LOW_MASK,
+    N_LINES,
+    NEXT_ROW,
+    PLACES,
+    TAGS_PER_LINE,
+    address,
+    find,
+    first_bits,
+    row_at,
+    second_bits,
+    tag_of,
+)
+from trilith.ps.kernels.intrinsics import (
+    add_16_floats,
+    copy_16_floats,
+    load,
+    lowest_bit,
+    match_tags,
+    prefetch_line,
+    store,
+)
+from trilith.ps.kernels.layout import ReadArrays, RowLayout
+from trilith.ps.kernels.optimize import HYPER_WIDTH
+from trilith.ps.kernels.policy import SlotPolicies, is_overdue, policy_of
+from trilith.ps.kernels.rows import copy_floats
+
+_SLOT_ZERO = np.uint64(0)
+_NO_PLACE = 1 << PLACES
+_WORDS_PER_LINE = 16
+# The prefetch distance, in keys.
+_AHEAD = 48
+
+
+@inlined
+def _prefetch_row(t: ReadArrays, stride: Int, reach: Int, row: Int) -> None:
+    """Prefetch the first `reach` words of a row."""
+    at = row * stride
+    prefetch_line(t.words, at)
+    prefetch_line(t.words, at + reach - 1)
+    if reach > _WORDS_PER_LINE + 4:
+        for word in range(_WORDS_PER_LINE, reach - 1, _WORDS_PER_LINE):
+            prefetch_line(t.words, at + word)
+
+
+@inlined
+def _copy_row(target: F32, target_at: Int, source: F32, source_at: Int, n: Int) -> None:
+    """Copy like copy_floats(), but start no loop for the first 16 floats. Its setup outweighs a short row."""
+    done = 0
+    if n >= _WORDS_PER_LINE:
+        copy_16_floats(target, target_at, source, source_at)
+        done = _WORDS_PER_LINE
+    if n > done:
+        copy_floats(target, target_at + done, source, source_at + done, n - done)
+
+
+@inlined
+def _add_to_row(
+    target: F32, target_at: Int, scale: np.float32, source: F32, source_at: Int, n: Int
+) -> None:
+    """Add like add_scaled(), but start no loop for the first 16 floats."""
+    done = 0
+    if n >= _WORDS_PER_LINE:
+        add_16_floats(target, target_at, scale, source, source_at)
+        done = _WORDS_PER_LINE
+    if n > done:
+        add_scaled(target, target_at + done, scale, source, source_at + done, n - done)
+
+
+@inlined
+def _match(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
+    """Return the first row of an index bucket that has the tag of this hash, or -1, without branching."""
+    mask = match_tags(t.tags, line * TAGS_PER_LINE, tag_of(mixed)) & ANY_PLACE
+    # Without a match, this reads the bucket's 4 unused bytes, which are always 0.
+    return row_at(t, line, lowest_bit(mask | _NO_PLACE)) - (mask == 0)
+
+
+@inlined
+def _search(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I64) -> None:
+    """Write the first row whose tag matches each key to `hints`, or -1 if neither of its buckets has one."""
+    n = keys.shape[0]
+    low, lines = load(t.counters, LOW_MASK), load(t.counters, N_LINES)
+    for i in range(n):
+        bits = mix64(load(keys, i))
+        store(mixed, i, bits)
+        store(hints, i, address(first_bits(bits), low, lines))
+    n_pending = 0
+    for i in range(n):
+        prefetch_line(t.tags, load(hints, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
+        row = _match(t, load(hints, i), load(mixed, i))
+        store(hints, i, row)
+        store(pending, n_pending, np.int64(i))
+        n_pending += row < 0
+    for at in range(n_pending):
+        i = load(pending, at)
+        store(hints, i, address(second_bits(load(mixed, i)), low, lines))
+    for at in range(n_pending):
+        ahead = load(pending, min(at + _AHEAD, n_pending - 1))
+        prefetch_line(t.tags, load(hints, ahead) * TAGS_PER_LINE)
+        i = load(pending, at)
+        store(hints, i, _match(t, load(hints, i), load(mixed, i)))
+
+
+@kernel
+def read_rows(
+    t: ReadArrays,
+    layout: RowLayout,
+    policies: SlotPolicies,
+    keys: U64,
+    out: F32,
+    hints: I64,
+    mixed: U64,
+    pending: I64,
+) -> Int:
+    """Write each key's weights to `out` (float32[n * width]) and its row to `hints`. Return the misses.
+
+    A miss gets the hint -1, and its part of `out` is left unchanged. Keys without an unexpired row miss, and
+    those in the index's stash may. mixed, pending: Scratch for n values each.
+    """
+    n, width, stride = keys.shape[0], layout.width, layout.stride
+    clock_s = load(t.counters, CLOCK_S)
+    _search(t, keys, hints, mixed, pending)
+    n_pending = 0
+    for i in range(n):
+        ahead = max(load(hints, min(i + _AHEAD, n - 1)), 0)
+        _prefetch_row(t, stride, layout.weights_at + width, ahead)
+        row = load(hints, i)
+        if (
+            row >= 0
+            and load(t.keys, row * (stride // 2)) == load(keys, i)
+            and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s)
+        ):
+            _copy_row(out, i * width, t.words, row * stride + layout.weights_at, width)
+        else:
+            store(pending, n_pending, np.int64(i))
+            n_pending += 1
+    misses = 0
+    for at in range(n_pending):
+        i = load(pending, at)
+        row = load(hints, i)
+        if row >= 0:  # the tag may have matched another key
+            row = find(t, stride // 2, load(keys, i), load(mixed, i))
+        if row >= 0 and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s):
+            _copy_row(out, i * width, t.words, row * stride + layout.weights_at, width)
+            store(hints, i, row)
+        else:
+            store(hints, i, np.int64(-1))
+            misses += 1
+    return misses
+
+
+@kernel
+def sum_by_key(
+    keys: U64,
+    hints: I64,
+    grads: F32,
+    width: Int,
+    buckets: I32,
+    out_keys: U64,
+    out_hints: I64,
+    out_grads: F32,
+    out_counts: U32,
+) -> Int:
+    """Sum the gradients of equal keys in order of first occurrence, and return the number of unique keys.
+
+    buckets: A zeroed hash table whose size is a power of two above the number of keys.
+    """
+    n, mask = keys.shape[0], buckets.shape[0] - 1
+    for i in range(n):  # out_hints holds each key's bucket until it is overwritten
+        store(out_hints, i, np.int64(mix64(load(keys, i))) & mask)
+    # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet.
+    unique = waiting = 0
+    for i in range(n):
+        key, at = load(keys, i), load(out_hints, i)
+        place = np.int64(load(buckets, at)) - 1
+        while place >= 0 and load(out_keys, place) != key:
+            at = (at + 1) & mask
+            place = np.int64(load(buckets, at)) - 1
+        if place >= 0:
+            run = waiting * width
+            copy_floats(out_grads, unique * width - run, grads, i * width - run, run)
+            waiting = 0
+            _add_to_row(out_grads, place * width, np.float32(1), grads, i * width, width)
+            store(out_counts, place, np.uint32(load(out_counts, place) + 1))
+            continue
+        store(out_keys, unique, key)
+        store(out_hints, unique, load(hints, i))
+        store(out_counts, unique, np.uint32(1))
+        unique += 1
+        waiting += 1
+        store(buckets, at, np.int32(unique))
+    run = waiting * width
+    copy_floats(out_grads, unique * width - run, grads, n * width - run, run)
+    return unique
+
+
+@kernel
+def descend_rows(
+    t: ReadArrays,
+    layout: RowLayout,
+    policies: SlotPolicies,
+    keys: U64,
+    hints: I64,
+    grads: F32,
+    epoch: np.uint32,
+    skipped: I64,
+) -> Int:
+    """Apply an SGD step to each key whose hint is its unexpired row. Return the number of other keys.
+
+    A row that has not changed in this sync epoch is skipped too, because this does not mark rows as dirty.
+    skipped: int64[n], receives the indices of the other keys.
+    """
+    n, width, stride = keys.shape[0], layout.width, layout.stride
+    clock_s, used = load(t.counters, CLOCK_S), load(t.counters, NEXT_ROW)
+    scale = -load(policies.hyper, policy_of(policies, _SLOT_ZERO) * HYPER_WIDTH)
+    n_skipped = 0
+    for i in range(n):
+        _prefetch_row(t, stride, stride, max(load(hints, min(i + _AHEAD, n - 1)), 0))
+        row = load(hints, i)
+        at = row * stride
+        if (
+            0 <= row < used
+            and load(t.keys, row * (stride // 2)) == load(keys, i)
+            and load(t.meta, at + layout.epoch_at) == epoch  # never true of a free row
+            and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s)
+        ):
+            seen_s = np.int64(load(t.meta, at + layout.last_seen_at))
+            store(t.meta, at + layout.last_seen_at, np.uint32(max(seen_s, clock_s)))
+            _add_to_row(t.words, at + layout.weights_at, scale, grads, i * width, width)
+        else:
+            store(skipped, n_skipped, np.int64(i))
+            n_skipped += 1
+    return n_skipped
