@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.messages import Pulled
     from trilith.ps.stream import Spans
+    from trilith.worker.metrics.retrieval import RetrievalSample
     from trilith.worker.stream.preparation import Prepared
 
 
@@ -54,12 +55,14 @@ class BatchResult:
     dropped: Why the whole batch was dropped, if it was.
     spoilers: The rows excluded because they made the batch's gradients unusable, int64[k].
     gradients: The gradients of dense variables by name, if known.
+    retrieval: What the model would have recommended for some of the examples, if the job recommends.
     """
 
     probabilities: F32 | None
     dropped: str | None = None
     spoilers: I64 | None = None
     gradients: Mapping[str, F32] | None = None
+    retrieval: RetrievalSample | None = None
 
     def of_first(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
@@ -68,6 +71,7 @@ class BatchResult:
             self.dropped,
             None if self.spoilers is None else self.spoilers[self.spoilers < count],
             self.gradients,
+            None if self.retrieval is None else self.retrieval.among(np.arange(count)),
         )
 
 

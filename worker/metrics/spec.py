@@ -28,6 +28,10 @@ class MetricsSpec:
     of_numbers: bool = False
     # For a multi-task model, each label's name and whether it is numeric. Empty for a single label.
     heads: tuple[tuple[str, bool], ...] = ()
+    # The cutoff of the top-k metrics (worker.metrics.retrieval), or None if the job does not recommend.
+    top_k: int | None = None
+    # Whether the model predicts labels. A recommender does not, so it has only top-k metrics.
+    has_labels: bool = True
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -69,7 +73,13 @@ class MetricsSpec:
         name="impression",
         default=None,
     )
-    ndcg_at: int = key("The cutoff k of the ranking metric NDCG@k.", 5, ge=1, le=10_000, default=10)
+    ndcg_at: int = key(
+        "The cutoff k of NDCG@k, and of HR@k and coverage in a job that recommends.",
+        5,
+        ge=1,
+        le=10_000,
+        default=10,
+    )
     frozen_s: Duration | None = key(
         "Age in event time of a frozen copy of the model, which predicts a sample of the examples to "
         "measure the value of freshness. null: no frozen copy. It is also disabled without event "
@@ -96,7 +106,11 @@ class MetricsSpec:
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
-        for name, default in (("of_numbers", False), ("heads", ()), ("shown", None)):
+        # Leave out defaults that older releases do not know.
+        for name, default in (
+            *(("of_numbers", False), ("heads", ()), ("shown", None)),
+            *(("top_k", None), ("has_labels", True)),
+        ):
             if found[name] == default:
                 del found[name]
         return {**found, "group_by": [*self.group_by]}
