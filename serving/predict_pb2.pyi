@@ -178,6 +178,9 @@ class RecommendRequest(google.protobuf.message.Message):
     WHERE_FIELD_NUMBER: builtins.int
     EXCLUDE_FIELD_NUMBER: builtins.int
     INCLUDE_HAD_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    SIMILAR_TO_FIELD_NUMBER: builtins.int
+    GUEST_FIELD_NUMBER: builtins.int
     model: builtins.str
     """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
@@ -187,6 +190,8 @@ class RecommendRequest(google.protobuf.message.Message):
     """The number of items to return. 0 means 10."""
     include_had: builtins.bool
     """If true, items in the user's history can also be returned. By default they are excluded."""
+    guest: builtins.str
+    """The ID under which the user's events were logged before login. Its stored history is merged with the user's."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
     @property
@@ -196,6 +201,14 @@ class RecommendRequest(google.protobuf.message.Message):
     @property
     def exclude(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The IDs of items to exclude, as strings."""
+
+    @property
+    def session(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The IDs of the items of the current visit, oldest first. They count as the user's latest items, and need no user."""
+
+    @property
+    def similar_to(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """If set, the response has items similar to these items, instead of items for a user."""
 
     def __init__(
         self,
@@ -209,9 +222,12 @@ class RecommendRequest(google.protobuf.message.Message):
         where: collections.abc.Iterable[Global___Filter] | None = ...,
         exclude: collections.abc.Iterable[builtins.str] | None = ...,
         include_had: builtins.bool = ...,
+        session: collections.abc.Iterable[builtins.str] | None = ...,
+        similar_to: collections.abc.Iterable[builtins.str] | None = ...,
+        guest: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "where", b"where"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
@@ -260,6 +276,7 @@ class RecommendResponse(google.protobuf.message.Message):
     ITEMS_FIELD_NUMBER: builtins.int
     PREDICTION_FIELD_NUMBER: builtins.int
     AMONG_FIELD_NUMBER: builtins.int
+    REASONS_FIELD_NUMBER: builtins.int
     among: builtins.int
     """The number of items in the server's catalog."""
     @property
@@ -270,15 +287,20 @@ class RecommendResponse(google.protobuf.message.Message):
     def prediction(self) -> Global___PredictResponse:
         """The predictions for these items, in the same order."""
 
+    @property
+    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The reason for each item, for display, such as "after X", "popular", "seen before" or "similar to X"."""
+
     def __init__(
         self,
         *,
         items: collections.abc.Iterable[builtins.str] | None = ...,
         prediction: Global___PredictResponse | None = ...,
         among: builtins.int = ...,
+        reasons: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["prediction", b"prediction"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "prediction", b"prediction"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "prediction", b"prediction", "reasons", b"reasons"]) -> None: ...
 
 Global___RecommendResponse: typing_extensions.TypeAlias = RecommendResponse
 

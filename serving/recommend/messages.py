@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from trilith.serving.requests import named_request
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.serving.predict.query import Query
     from trilith.serving.requests import FeatureValue
 
 
@@ -48,6 +49,16 @@ class Recommendation(Prediction):
 
     items: tuple[str, ...] = ()
     among: int = 0
+
+
+class TopItems(NamedTuple):
+    """The top items, best first, with their features, predictions and reasons. `among` is the catalog size."""
+
+    items: list[str]
+    query: Query
+    prediction: Prediction
+    among: int
+    reasons: list[str]
 
 
 def recommend_request(

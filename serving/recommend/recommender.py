@@ -7,7 +7,7 @@ import threading
 import weakref
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -20,6 +20,7 @@ from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
 from trilith.serving.recommend.filters import filters_of, passes, values_of
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
+from trilith.serving.recommend.messages import TopItems
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
-    from trilith.serving.prediction import Prediction
     from trilith.serving.recommend.filters import AttributeFilter
 
 logger = logging.getLogger(__name__)
@@ -44,15 +44,6 @@ _PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
 _AFTER_FAILURE_S = 5.0
 # The oversampling factor of an approximate search with filters.
 _SPARE = 8
-
-
-class TopItems(NamedTuple):
-    """The top items, best first, with their features and predictions. `among` is the catalog size."""
-
-    items: list[str]
-    query: Query
-    prediction: Prediction
-    among: int
 
 
 class Recommender:
@@ -220,6 +211,7 @@ class Recommender:
             replace(query, candidates=query.candidates.take(best)),
             self._predictor.with_known(found, select(batch, best)),
             len(self.keeper.catalog),
+            ["predicted"] * len(best),
         )
 
 

@@ -259,7 +259,9 @@ class ModelHandlers:
         if self._answers is not None:
             self._answers.inc()
         prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
-        return pb.RecommendResponse(items=best.items, prediction=prediction, among=best.among)
+        return pb.RecommendResponse(
+            items=best.items, prediction=prediction, among=best.among, reasons=best.reasons
+        )
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         if not self._explanations.acquire(blocking=False):
