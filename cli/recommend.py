@@ -32,6 +32,18 @@ def recommend(
         _repeated("--context", "-x", metavar="K=V,K=V", what="The user's features"),
     ] = None,
     top: Annotated[int, typer.Option("--top", "-k", min=1, help="Number of items to return.")] = 10,
+    session: Annotated[
+        list[str] | None,
+        _repeated("--session", metavar="ITEM", what="An item of the current visit, oldest first"),
+    ] = None,
+    guest: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="The user's ID before login. Its history is merged in."),
+    ] = None,
+    similar_to: Annotated[
+        list[str] | None,
+        _repeated("--similar-to", metavar="ITEM", what="Return items similar to this item instead"),
+    ] = None,
     where: Annotated[
         list[str] | None,
         _repeated(
@@ -51,34 +63,53 @@ def recommend(
     *,
     access: Access,
 ) -> None:
-    """Request the top-k recommendations for a user from running servers.
+    """Request the top-k recommendations for a user, or similar items, from running servers.
 
-    The servers search all known items. Set serve.recommend.item in the job file to the feature that
-    identifies items.
+    The servers search all known items. The job file needs the model kind recommender, or
+    serve.recommend.item set to the feature that identifies items.
 
     \b
     Examples:
       trilith recommend -t 127.0.0.1:8500 -x user_id=42
       trilith recommend -t 127.0.0.1:8500 -x user_id=42 -k 3 -w "brand=acme|zeta" -w "price<=20"
       trilith recommend -t a:8500 -t b:8500 -x user_id=42 --exclude lamp --json
+      trilith recommend -t 127.0.0.1:8500 --session lamp --session chair
+      trilith recommend -t 127.0.0.1:8500 -x user_id=42 --guest anon-17
+      trilith recommend -t 127.0.0.1:8500 --similar-to lamp
     """
     from trilith.base import formatting
     from trilith.cli.terminal.console import console
     from trilith.serving.client import PredictClient
 
     filters = _filters(where or [])
+    if similar_to and (session or guest):
+        raise typer.BadParameter(
+            "--similar-to does not depend on a user; remove --session and --guest"
+        )
     with (
         exit_codes("recommend", as_json=as_json),
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
         shared = merged(context or [], {one.name: one for one in client.get_model().features})
-        response = client.recommend(
-            shared, top, where=filters, exclude=exclude, include_had=include_had
-        )
+        if similar_to:
+            response = client.similar(
+                similar_to, top, context=shared, where=filters, exclude=exclude
+            )
+        else:
+            response = client.recommend(
+                shared,
+                top,
+                session=session,
+                guest=guest,
+                where=filters,
+                exclude=exclude,
+                include_had=include_had,
+            )
     if as_json:
         found = {
             "context": shared,
             "items": response.items,
+            "reasons": response.reasons,
             "among": response.among,
             **respond_json([], response),
         }
@@ -86,11 +117,10 @@ def recommend(
         typer.echo(json.dumps(found, indent=2))
         return
     screen = console()
-    screen.print(
-        respond_table([{"item": item} for item in response.items], response)
-        if response.items
-        else "no items match"
-    )
+    rows = [{"item": item} for item in response.items]
+    for row, reason in zip(rows, response.reasons, strict=False):  # an older server sends none
+        row["reason"] = reason
+    screen.print(respond_table(rows, response) if rows else "no items match")
     screen.print(
         f"of {formatting.count(response.among, 'item')}; {freshness(response.version, response.staleness_s)}",
         style="dim",

@@ -10,7 +10,7 @@ from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
 from trilith.serving.exploration.messages import explore_message
 from trilith.serving.prediction import explained_of, prediction_of
-from trilith.serving.recommend.messages import recommend_request, recommendation_of
+from trilith.serving.recommend.messages import recommend_request, recommendation_of, similar_texts
 from trilith.serving.requests import named_request, packed_request
 
 if TYPE_CHECKING:
@@ -113,9 +113,11 @@ class PredictClient(ServiceClient):
 
     def recommend(
         self,
-        context: Mapping[str, FeatureValue],
+        context: Mapping[str, FeatureValue] | None = None,
         k: int = 10,
         *,
+        session: FeatureValue = None,
+        guest: FeatureValue = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
         include_had: bool = False,
@@ -127,12 +129,46 @@ class PredictClient(ServiceClient):
     ) -> Recommendation:
         """Return the top-k items among all that the model knows. Raises the same errors as predict().
 
+        context: The user's features. Omit it for a visitor who has no ID.
+        session: The items of the current visit, oldest first. They count as the user's latest items.
+        guest: The ID under which the user's events were logged before login. Its history is merged in.
         where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
         exclude: Items to omit. include_had: Also return items from the user's history.
         """
-        request = recommend_request(context, k, where or {}, exclude)
-        request.model, request.request_id, request.include_had = model, request_id, include_had
-        request.ignore_unknown_features = ignore_unknown_features
+        request = recommend_request(context, k, where, exclude, session=session, guest=guest)
+        request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
+        return self._recommend(request, model, event_ts_us, request_id, timeout_s)
+
+    def similar(
+        self,
+        items: FeatureValue,
+        k: int = 10,
+        *,
+        context: Mapping[str, FeatureValue] | None = None,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+        model: str = "",
+        event_ts_us: int | None = None,
+        request_id: str = "",
+        timeout_s: float | None = None,
+    ) -> Recommendation:
+        """Return the k items most similar to one item or several. Other arguments are as in recommend().
+
+        context: The features to log with the impressions. They do not change the items or their order.
+        """
+        request = recommend_request(context, k, where, exclude)
+        request.similar_to.extend(similar_texts(items))
+        return self._recommend(request, model, event_ts_us, request_id, timeout_s)
+
+    def _recommend(
+        self,
+        request: pb.RecommendRequest,
+        model: str,
+        event_ts_us: int | None,
+        request_id: str,
+        timeout_s: float | None,
+    ) -> Recommendation:
+        request.model, request.request_id = model, request_id
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
         return recommendation_of(self._call("Recommend", request, timeout_s))

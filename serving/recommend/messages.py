@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,8 +18,6 @@ from trilith.serving.prediction import Prediction, prediction_of
 from trilith.serving.requests import named_request
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from trilith.serving.predict.query import Query
     from trilith.serving.requests import FeatureValue
 
@@ -45,10 +44,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Recommendation(Prediction):
-    """The top items as ID strings, best first, with their predictions. `among` is the catalog size."""
+    """The top items as ID strings, best first, with their predictions. `among` is the catalog size.
+
+    `reasons` has a text for each item, such as "after lamp" or "popular". Older servers send none.
+    """
 
     items: tuple[str, ...] = ()
     among: int = 0
+    reasons: tuple[str, ...] = ()
 
 
 class TopItems(NamedTuple):
@@ -62,15 +65,33 @@ class TopItems(NamedTuple):
 
 
 def recommend_request(
-    context: Mapping[str, FeatureValue], k: int, where: Where, exclude: FeatureValue
+    context: Mapping[str, FeatureValue] | None,
+    k: int,
+    where: Where | None,
+    exclude: FeatureValue,
+    *,
+    session: FeatureValue = None,
+    guest: FeatureValue = None,
 ) -> pb.RecommendRequest:
     """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
-    if not 1 <= k < 1 << 32:
-        raise BadRequestError(f"k is {k}; it must be at least 1 and fit in 32 bits")
+    if not isinstance(k, int | np.integer) or not 1 <= k < 1 << 32:
+        raise BadRequestError(f"k is {k!r}; it must be an integer of at least 1 and fit in 32 bits")
+    for name, given in (("context", context), ("where", where)):
+        if given is not None and not hasattr(given, "items"):
+            raise BadRequestError(
+                f"{name} must be a mapping from feature names to values; found {type(given).__name__}"
+            )
+    guests = texts_of("guest", guest)
+    if len(guests) > 1:
+        raise BadRequestError(f"guest has {len(guests)} IDs; send one")
     request = pb.RecommendRequest(
-        context=named_request(context, []).context, k=k, exclude=texts_of("exclude", exclude)
+        context=named_request({} if context is None else context, []).context,
+        k=k,
+        exclude=texts_of("exclude", exclude),
+        session=texts_of("session", session),
+        guest="".join(guests),
     )
-    for name, wanted in where.items():
+    for name, wanted in () if where is None else where.items():
         if isinstance(wanted, Between):
             set_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
         elif not isinstance(wanted, Not):
@@ -78,6 +99,14 @@ def recommend_request(
         elif unwanted := texts_of(name, wanted.values):
             request.where.add(feature=name, none_of=unwanted)
     return request
+
+
+def similar_texts(items: FeatureValue) -> list[str]:
+    """Convert one item or several to the strings of `similar_to`. Raises BadRequestError if there are none."""
+    texts = [text for text in texts_of("similar_to", items) if text]
+    if not texts:
+        raise BadRequestError("a request for similar items has no item; send at least one ID")
+    return texts
 
 
 def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
@@ -107,8 +136,12 @@ def set_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
 
 
 def texts_of(name: str, values: Any) -> list[str]:
-    """Convert None, a value or several values to filter strings. Raises FeatureValueError."""
-    if not isinstance(values, list | tuple | set | frozenset | range | np.ndarray):
+    """Convert None, a value or several values to the strings of a filter or of IDs. Raises FeatureValueError."""
+    if hasattr(values, "to_pylist"):
+        values = values.to_pylist()
+    elif hasattr(values, "__array__"):
+        values = np.atleast_1d(values)
+    elif isinstance(values, str | bytes | bytearray | Mapping) or not isinstance(values, Iterable):
         values = () if values is None else (values,)
     try:
         return [(text_of(value) or "").encode().decode() for value in values]
@@ -118,5 +151,11 @@ def texts_of(name: str, values: Any) -> list[str]:
 
 def recommendation_of(response: pb.RecommendResponse) -> Recommendation:
     found = prediction_of(response.prediction)
-    own = {name: getattr(found, name) for name in Prediction.__dataclass_fields__}
-    return Recommendation(**own, items=tuple(response.items), among=response.among)
+    return recommendation_from(found, response.items, response.among, response.reasons)
+
+
+def recommendation_from(
+    prediction: Prediction, items: Iterable[str], among: int, reasons: Iterable[str]
+) -> Recommendation:
+    own = {name: getattr(prediction, name) for name in Prediction.__dataclass_fields__}
+    return Recommendation(**own, items=tuple(items), among=among, reasons=tuple(reasons))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,12 @@ from trilith.model.loss import LOGISTIC
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, ServingError
 from trilith.serving.predict.query import check_columns, checked_size
-from trilith.serving.recommend.messages import recommend_request, set_bounds, texts_of
+from trilith.serving.recommend.messages import (
+    recommend_request,
+    set_bounds,
+    similar_texts,
+    texts_of,
+)
 from trilith.serving.requests import named_request, scalar_column
 from trilith.serving.server import json_messages as plain
 
@@ -27,6 +33,7 @@ if TYPE_CHECKING:
 
 _PREDICT = msgspec.json.Decoder(plain.PredictRequest)
 _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
+_SIMILAR = msgspec.json.Decoder(plain.SimilarRequest)
 
 
 def predict_over_http(
@@ -40,10 +47,14 @@ def predict_over_http(
         response = pb.PredictResponse.FromString(model.predict(read, call))
         return plain.PredictResponse(**_prediction(response))
 
-    def recommend(call: HttpCall) -> plain.RecommendResponse:
-        response = router.recommend(_recommend_message(decoded_json(_RECOMMEND, call.body)), call)
-        found = _prediction(response.prediction)
-        return plain.RecommendResponse(**found, items=list(response.items), among=response.among)
+    def recommend(decoder: msgspec.json.Decoder[Any], call: HttpCall) -> plain.RecommendResponse:
+        response = router.recommend(_recommend_message(decoded_json(decoder, call.body)), call)
+        return plain.RecommendResponse(
+            **_prediction(response.prediction),
+            items=response.items[:],
+            among=response.among,
+            reasons=response.reasons[:],
+        )
 
     def describe(call: HttpCall) -> plain.ModelResponse:
         return _model(router.describe(call.parameters.get("model", "")))
@@ -62,10 +73,19 @@ def predict_over_http(
             "POST",
             "/v1/recommend",
             "Recommend",
-            "Return the top-k items for one context. Requires serve.recommend in the job file.",
-            _with_codes(recommend),
+            "Return the top-k items for one context. Requires the model kind recommender, or serve.recommend.",
+            _with_codes(partial(recommend, _RECOMMEND)),
             plain.RecommendResponse,
             plain.RecommendRequest,
+        ),
+        Endpoint(
+            "POST",
+            "/v1/similar",
+            "Similar",
+            "Return the items most similar to one item or several. Has the requirements of /v1/recommend.",
+            _with_codes(partial(recommend, _SIMILAR)),
+            plain.RecommendResponse,
+            plain.SimilarRequest,
         ),
         Endpoint(
             "GET",
@@ -138,11 +158,19 @@ def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictReq
     return request
 
 
-def _recommend_message(requested: plain.RecommendRequest) -> pb.RecommendRequest:
+def _recommend_message(
+    requested: plain.RecommendRequest | plain.SimilarRequest,
+) -> pb.RecommendRequest:
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
     context, where = _mapping(requested.context), _mapping(requested.where)
     check_columns(len(context) + len(where))
-    request = recommend_request(context, requested.k, {}, requested.exclude)
+    given = context, requested.k, None, requested.exclude
+    if isinstance(requested, plain.SimilarRequest):
+        request = recommend_request(*given)
+        request.similar_to.extend(similar_texts(requested.similar_to))
+    else:
+        request = recommend_request(*given, session=requested.session, guest=requested.guest)
+        request.include_had = requested.include_had
     for name, wanted in where.items():
         one = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
         message = request.where.add(
@@ -151,14 +179,13 @@ def _recommend_message(requested: plain.RecommendRequest) -> pb.RecommendRequest
             none_of=texts_of(name, one.none_of),
         )
         set_bounds(message, one.at_least, one.at_most)
-    request.include_had = requested.include_had
     _set_shared(request, requested)
     return request
 
 
 def _set_shared(
     request: pb.PredictRequest | pb.RecommendRequest,
-    requested: plain.PredictRequest | plain.RecommendRequest,
+    requested: plain.PredictRequest | plain.RecommendRequest | plain.SimilarRequest,
 ) -> None:
     request.model = requested.model
     request.request_id = str(requested.request_id)

@@ -89,15 +89,31 @@ class Filter(Struct, forbid_unknown_fields=True):
     at_most: Double | Int64 | None = None
 
 
-class RecommendRequest(_Request, kw_only=True):
-    """A request for the top `k` items. `where` maps attributes to a value, a list of values or a filter."""
-
+class _TopRequest(_Request, kw_only=True):
     k: Count = 10
     where: dict[str, str | Int64 | Double | bool | list[Value] | Filter] | Nothing = {}
     exclude: Annotated[list[Value], Meta(description="IDs of items to exclude.")] = []
+
+
+class RecommendRequest(_TopRequest, kw_only=True):
+    """A request for the top `k` items. `where` maps attributes to a value, a list of values or a filter."""
+
     include_had: Annotated[
         bool, Meta(description="Whether to also return items from the user's history.")
     ] = False
+    session: Annotated[
+        list[Value], Meta(description="IDs of the items of the current visit, oldest first.")
+    ] = []
+    guest: Annotated[
+        str | Int64 | Double,
+        Meta(description="ID under which the user's events were logged before login."),
+    ] = ""
+
+
+class SimilarRequest(_TopRequest, kw_only=True):
+    """A request for the `k` items most similar to `similar_to`, which is one item's ID or a list of IDs."""
+
+    similar_to: str | Int64 | Double | list[Value]
 
 
 class ShardVersion(Struct):
@@ -153,6 +169,9 @@ class RecommendResponse(PredictResponse, kw_only=True):
 
     items: list[str]
     among: Int64
+    reasons: Annotated[
+        list[str], Meta(description='The reason for each item, such as "after X" or "popular".')
+    ]
 
 
 class Feature(Struct):

@@ -90,9 +90,11 @@ class Client:
 
     def recommend(
         self,
-        context: Mapping[str, FeatureValue],
+        context: Mapping[str, FeatureValue] | None = None,
         k: int = 10,
         *,
+        session: FeatureValue = None,
+        guest: FeatureValue = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
         include_had: bool = False,
@@ -104,9 +106,35 @@ class Client:
         return self._predict.recommend(
             context,
             k,
+            session=session,
+            guest=guest,
             where=where,
             exclude=exclude,
             include_had=include_had,
+            event_ts_us=event_ts_us,
+            request_id=request_id,
+            timeout_s=timeout_s,
+        )
+
+    def similar(
+        self,
+        items: FeatureValue,
+        k: int = 10,
+        *,
+        context: Mapping[str, FeatureValue] | None = None,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+        event_ts_us: int | None = None,
+        request_id: str = "",
+        timeout_s: float | None = None,
+    ) -> Recommendation:
+        """Retrieve the k items most similar to one item or several. See PredictClient.similar for details."""
+        return self._predict.similar(
+            items,
+            k,
+            context=context,
+            where=where,
+            exclude=exclude,
             event_ts_us=event_ts_us,
             request_id=request_id,
             timeout_s=timeout_s,
