@@ -44,7 +44,7 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
     for name, label in list(found.get("labels", {}).items())[1:]:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
-    if found["freshness_verdict"] is not None:
+    if found.get("freshness_verdict") is not None:
         screen.print(found["freshness_verdict"], soft_wrap=True, highlight=False)
     if json_file is not None:
         write_json(json_file, found)
@@ -71,7 +71,7 @@ def outcome_table(found: dict[str, Any]) -> Table:
     if "rmse" in found:
         for name, key in _NUMBER_METRICS:
             table.add_row(name, formatting.amount(found[key]))
-    else:
+    elif "auc" in found:
         table.add_row("progressive AUC", formatting.metric(found["auc"]))
         _add_plain(table, found, "auc")
         table.add_row("progressive log loss", formatting.metric(found["log_loss"]))
@@ -86,6 +86,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
             if name in ("gauc", "mrr") or name.startswith("ndcg@"):
                 table.add_row(name.upper(), formatting.metric(value))
                 _add_plain(table, found, name)
+    if "top_k" in found:
+        _add_retrieval(table, found)
     table.add_row("rows", f"{found['rows']:,}")
     table.add_row("rows admitted", f"{found['rows_admitted']:,}")
     table.add_row("rows expired", f"{found['rows_expired']:,}")
@@ -111,6 +113,16 @@ def outcome_table(found: dict[str, Any]) -> Table:
     if "digest" in found:
         table.add_row("digest", found["digest"])
     return table
+
+
+def _add_retrieval(table: Table, found: dict[str, Any]) -> None:
+    k = found["top_k"]
+    for title, name in (("HR", "hr"), ("NDCG", "retrieval_ndcg"), ("coverage", "coverage")):
+        value, margin = formatting.metric(found[f"{name}@{k}"]), found.get(f"{name}@{k}_margin")
+        value += "" if margin is None else f" ± {formatting.metric(margin)}"
+        table.add_row(f"{title}@{k} over all items", value)
+        table.add_row("  recently popular", formatting.metric(found[f"{name}@{k}_popular"]))
+    table.add_row("events sampled for these", f"{found['retrieval_requests']:,}")
 
 
 def _add_plain(table: Table, found: dict[str, Any], name: str) -> None:

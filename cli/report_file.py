@@ -61,7 +61,7 @@ class ReportFile:
         from trilith.model.event_time import OffsetClock
         from trilith.tools.report import Run, run_page
 
-        if self._document is None or not metrics.totals().examples:
+        if self._document is None or metrics.is_empty:
             return
         settings = self._document.shown(self._document.root)
         clock = plan.examples.event_time

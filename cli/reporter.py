@@ -37,6 +37,10 @@ _LINE_EVERY_S = 5.0
 # The width of a small terminal, minus room for the echoed ^C, which would otherwise wrap and move the panel.
 _PANEL_COLUMNS = 80 - len("^C")
 _TRAINING = "training"
+_OF_LABELS = (
+    *("auc", "log_loss", "normalized_entropy", "calibration"),
+    *("window_auc", "window_log_loss", "ranking", "rmse"),
+)
 _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
@@ -168,7 +172,13 @@ class JsonReporter:
         if now_s < self._due_s and progress.state == self._state:
             return
         self._due_s, self._state = now_s + _LINE_EVERY_S, progress.state
-        self._write("progress", **asdict(progress))
+        found = asdict(progress)
+        del found["retrieval"], found["has_labels"]
+        if not progress.has_labels:
+            found = {name: value for name, value in found.items() if name not in _OF_LABELS}
+        if progress.retrieval is not None:
+            found |= progress.retrieval.to_dict()
+        self._write("progress", **found)
 
     def _write(self, message: str, **more: object) -> None:
         line = json_line("info", message, at_s=self._clock.now_us() / 1e6, **more)
@@ -182,9 +192,12 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(formatting.rate(progress.examples_per_s))
     if progress.rmse is not None:
         parts.append(f"rmse {formatting.amount(progress.rmse)}")
-    else:
+    elif progress.has_labels:
         parts.append(f"auc {formatting.metric(progress.auc)}")
         parts.append(f"log loss {formatting.metric(progress.log_loss)}")
+    if (top := progress.retrieval) is not None:
+        own, popular = (formatting.metric(one, 3) for one in (top.hit_rate, top.popular_hit_rate))
+        parts.append(f"hr@{top.k} {own} (popular {popular})")
     parts += [
         *(f"{name} {formatting.metric(value)}" for name, value in progress.ranking.items()),
         f"rows {progress.rows:,} (+{progress.rows_admitted:,} -{progress.rows_expired:,})",
@@ -228,6 +241,12 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     }
     if progress.rmse is not None:
         quality = {"RMSE": formatting.amount(progress.rmse)}
+    if (top := progress.retrieval) is not None:
+        found = {f"HR@{top.k}": top.hit_rate, "  popular": top.popular_hit_rate}
+        if not progress.has_labels:
+            quality = {}
+            found |= {f"NDCG@{top.k}": top.ndcg, "coverage": top.coverage}
+        quality |= {each: formatting.metric(value) for each, value in found.items()}
     model = {
         "rows": f"{progress.rows:,}",
         "admitted": f"{progress.rows_admitted:,}",

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.diagnosis import Underperformance
+    from trilith.worker.metrics.retrieval import RetrievalSummary
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +31,7 @@ class RunProgress:
     saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
     history: The progress through the historical data, until training reaches the live stream.
     held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
+    retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
     """
 
     elapsed_s: float
@@ -67,6 +69,8 @@ class RunProgress:
     stall: str = ""
     skew: WorkerSkew = field(default_factory=WorkerSkew)
     underperformance: Underperformance | None = None
+    retrieval: RetrievalSummary | None = None
+    has_labels: bool = True
 
     @property
     def finished(self) -> bool:

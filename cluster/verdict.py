@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.worker.metrics.freshness import Freshness
     from trilith.worker.metrics.progressive import ProgressiveMetrics
+    from trilith.worker.metrics.retrieval import RetrievalMetrics
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
 # Report a larger calibration error even if the log loss is good.
@@ -24,6 +25,8 @@ _CALIBRATED_WITHIN = 0.1
 _FAR_TOO_MANY, _RARE = 2.0, 0.01
 # With fewer examples, the difference between two models is noise.
 _LEAST_COMPARED = 500
+# With fewer sampled events, the interval of the hit rate is unreliable.
+_LEAST_REQUESTS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,43 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
-    """Assess model quality. A good model must beat both the base-rate and the popularity baseline."""
+    """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
+    if metrics.retrieval is None:
+        return _of_predictions(metrics)
+    found = _of_recommendations(metrics.retrieval)
+    if not metrics.spec.has_labels:
+        return found
+    verdict = _of_predictions(metrics)
+    if metrics.retrieval.total().requests < _LEAST_REQUESTS:
+        return verdict
+    if found.good is False:
+        return Verdict(False, f"{found.text} {verdict.text}")
+    return Verdict(verdict.good and found.good, f"{verdict.text} {found.text}")
+
+
+def _of_recommendations(metrics: RetrievalMetrics) -> Verdict:
+    """Judge whether recommendations beat recently popular items by more than the sampling error."""
+    total, latest = metrics.total(), metrics.latest_half()
+    if total.requests < _LEAST_REQUESTS:
+        sampled = formatting.count(total.requests, "sampled event")
+        return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
+    now = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
+    own, popular = now.hit_rate or 0.0, now.popular_hit_rate or 0.0
+    when = (
+        "" if now is total else f"over the latest {now.events / total.events:.0%} of the events, "
+    )
+    compared = (
+        f"{when.replace('%', ' %')}HR@{now.k} {own:.3f} ± {now.margin:.3f} against {popular:.3f} "
+        f"({now.requests:,} sampled)."
+    )
+    if abs(own - popular) <= (now.difference_margin or 0.0):
+        return Verdict(None, f"Recommends about as well as recently popular items: {compared}")
+    if own > popular:
+        return Verdict(True, f"Recommends better than recently popular items: {compared}")
+    return Verdict(False, f"RECOMMENDS WORSE THAN RECENTLY POPULAR ITEMS: {compared}")
+
+
+def _of_predictions(metrics: ProgressiveMetrics) -> Verdict:
     total = metrics.totals()
     verdict, plain = judge(total, latest_half(metrics.windows())), metrics.plain_order()
     ranking = metrics.ranking()

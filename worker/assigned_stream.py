@@ -217,6 +217,7 @@ def _uncounted(
         return prepared, learned
     rows = prepared.records.rows_from(counted)
     spoilers = None if learned.spoilers is None else np.flatnonzero(np.isin(rows, learned.spoilers))
+    sample = None if learned.retrieval is None else learned.retrieval.among(rows)
     return (
         replace(
             prepared,
@@ -224,7 +225,7 @@ def _uncounted(
             batch=select(prepared.batch, rows),
             replayed=0,
         ),
-        replace(learned, probabilities=probabilities[rows], spoilers=spoilers),
+        replace(learned, probabilities=probabilities[rows], spoilers=spoilers, retrieval=sample),
     )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.assemble import select
 from trilith.worker.errors import MetricsError
 from trilith.worker.quarantine import QuarantineState
 from trilith.worker.state import WorkerState
@@ -94,7 +95,10 @@ class Ledger:
             learned = learned.of_first(prepared.batch.size)
         if learned.spoilers is not None and learned.probabilities is not None:
             prepared, left = prepared.without(learned.spoilers, SPOILER)
-            learned = BatchResult(learned.probabilities[left], gradients=learned.gradients)
+            sample = None if learned.retrieval is None else learned.retrieval.among(left)
+            learned = BatchResult(
+                learned.probabilities[left], gradients=learned.gradients, retrieval=sample
+            )
         return self._account(prepared, learned, self.groups_of(prepared.records))
 
     def state(self) -> WorkerState:
@@ -182,7 +186,12 @@ class Ledger:
         probabilities = learned.probabilities
         if batch.sampling is not None:
             probabilities = batch.sampling.predictions(probabilities)
-        if self.validating:
+        retrieval = self._metrics.retrieval
+        if self.validating and retrieval is not None and learned.retrieval is not None:
+            retrieval.update(learned.retrieval, batch.event_ts_us)
+        if self.validating and not self._metrics.spec.has_labels:
+            self._observe_events(batch, batch.labels)
+        elif self.validating:
             self._score(probabilities, batch, batch.labels, groups, records.slate_starts)
             self._compare(batch, batch.labels, probabilities)
             if self._observer is not None:
@@ -193,6 +202,13 @@ class Ledger:
         if self._on_batch is not None:
             self._on_batch(records, batch, probabilities)
         return batch.size
+
+    def _observe_events(self, batch: Batch, weights: F32) -> None:
+        """Show the guard the features of a recommender's events, without catalog updates and with no labels."""
+        if self._observer is not None:
+            events = batch if weights.all() else select(batch, np.flatnonzero(weights))
+            zeros = np.zeros(events.size, np.float32)
+            self._observer.observe(replace(events, labels=zeros), zeros, None)
 
     def _score(
         self,

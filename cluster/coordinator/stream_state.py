@@ -58,8 +58,23 @@ def metrics_of(state: WorkerState | None, spec: MetricsSpec) -> ProgressiveMetri
 def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     """Return the metrics in total and for the last closed window. Unknown values are None.
 
-    Ranking metrics and their baseline are included if they are measured.
+    Ranking metrics, top-k metrics and their baselines are included if they are measured.
     """
+    return {**(_of_labels(metrics) if metrics.spec.has_labels else {}), **_of_retrieval(metrics)}
+
+
+def _of_retrieval(metrics: ProgressiveMetrics) -> dict[str, float | None]:
+    if metrics.retrieval is None:
+        return {}
+    total, recent = metrics.retrieval.total(), metrics.retrieval.recent().metrics(coverage=False)
+    return {
+        **total.metrics(),
+        f"hr@{total.k}_margin": total.margin,
+        **{f"window_{name}": value for name, value in recent.items()},
+    }
+
+
+def _of_labels(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     total, ranking = metrics.totals(), ranking_of(metrics)
     latest, plain = metrics.latest_window(), metrics.plain_order()
     window = None if latest is None else latest.metrics

@@ -239,6 +239,8 @@ class RunningJob:
             window_log_loss=summary.get("window_log_loss"),
             rmse=summary.get("rmse"),
             ranking={} if ranking is None else ranking.metrics(),
+            retrieval=None if metrics.retrieval is None else metrics.retrieval.total(),
+            has_labels=metrics.spec.has_labels,
             rows=sum(table.rows for table in tables),
             rows_admitted=sum(table.rows_admitted for table in tables),
             rows_expired=sum(table.rows_expired for table in tables),

@@ -29,6 +29,7 @@ class Sample(NamedTuple):
     staleness_s: Time from reading an example to serving its update on the worst replica, or the age of the
         weights if no updates arrive. Unknown while another job's model is live.
     auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
+    hit_rate, popular_hit_rate: The same for HR@k, of the model and of recently popular items.
     """
 
     examples_per_s: float
@@ -41,6 +42,8 @@ class Sample(NamedTuple):
     latency_p50_s: float
     latency_p99_s: float
     rows: float
+    hit_rate: float
+    popular_hit_rate: float
 
 
 _UNKNOWN = Sample(*[float("nan")] * len(Sample._fields))
@@ -139,6 +142,7 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
         value = metrics.get(f"window_{name}")
         return _or_nan(metrics.get(name) if value is None else value)
 
+    hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
     return Sample(
         examples_per_s=status.examples_per_s,
         staleness_s=max(
@@ -160,6 +164,8 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
         latency_p50_s=_or_nan(lately.percentile_s(50)),
         latency_p99_s=_or_nan(lately.percentile_s(99)),
         rows=sum(shard.rows for shard in status.shards),
+        hit_rate=window(hit_rate),
+        popular_hit_rate=window(f"{hit_rate}_popular"),
     )
 
 

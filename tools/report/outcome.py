@@ -9,6 +9,11 @@ from trilith.cluster.verdict import describe_freshness, label_metrics, latest_ha
 if TYPE_CHECKING:
     from trilith.cluster.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
+    from trilith.worker.metrics.summary import WindowSummary
+
+_OF_LABELS = (
+    *("click_rate", "auc", "log_loss", "base_rate_log_loss", "normalized_entropy", "calibration"),
+)
 
 
 def outcome(
@@ -16,7 +21,7 @@ def outcome(
 ) -> dict[str, Any]:
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
-    latest = latest_half(windows)
+    latest, retrieval = latest_half(windows), metrics.retrieval
     verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
     found: dict[str, Any] = {
         "job": name,
@@ -28,15 +33,11 @@ def outcome(
         "examples_before": progress.examples_before,
         "examples_per_s": (progress.examples - progress.examples_before)
         / max(progress.elapsed_s, 1e-9),
-        "click_rate": totals.click_rate,
-        "auc": totals.auc,
-        "log_loss": totals.log_loss,
-        "base_rate_log_loss": totals.base_rate_log_loss,
-        "normalized_entropy": totals.normalized_entropy,
-        "calibration": totals.calibration,
+        **{name: getattr(totals, name) for name in _OF_LABELS if metrics.spec.has_labels},
         **({} if totals.errors is None else totals.to_dict()),
         **({} if ranking is None else ranking.to_dict()),
         **({} if plain is None else {**plain.metrics(), "recent_clicks": plain.rule}),
+        **({} if retrieval is None else {"top_k": retrieval.k, **retrieval.total().to_dict()}),
         "rows": progress.rows,
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
@@ -49,15 +50,7 @@ def outcome(
         "quarantined": sum(progress.quarantined.values()),
         "event_ts_us": progress.event_ts_us,
         "quarantined_by_reason": dict(progress.quarantined),
-        "windows": [
-            {
-                "begin_us": window.begin_us,
-                "end_us": window.end_us,
-                **window.metrics.to_dict(),
-                **({} if window.ranking is None else window.ranking.to_dict()),
-            }
-            for window in windows
-        ],
+        "windows": _windows(windows, metrics),
         "freshness": None if freshness is None else freshness.to_dict(),
         "freshness_verdict": describe_freshness(freshness),
         "latest_half": None if latest is None else latest.to_dict(),
@@ -66,9 +59,32 @@ def outcome(
             for column in metrics.spec.group_by
         },
     }
+    if not metrics.spec.has_labels:
+        del found["freshness"], found["freshness_verdict"]
+    if retrieval is not None and (half := retrieval.latest_half()) is not None:
+        found["latest_half"] = (found["latest_half"] or {}) | half.to_dict(coverage=False)
     labels = label_metrics(metrics)
     if labels:
         found["labels"] = labels
     if digest is not None:
         found["digest"] = digest
     return found
+
+
+def _windows(windows: list[WindowSummary], metrics: ProgressiveMetrics) -> list[dict[str, Any]]:
+    """Return each window's metrics. A window without sampled requests has no top-k metrics."""
+    found: dict[int, dict[str, Any]] = {
+        window.begin_us: {
+            "begin_us": window.begin_us,
+            "end_us": window.end_us,
+            **window.metrics.to_dict(),
+            **({} if window.ranking is None else window.ranking.to_dict()),
+        }
+        for window in windows
+    }
+    for begin_us, end_us, summary in metrics.retrieval.windows() if metrics.retrieval else ():
+        if not metrics.spec.has_labels:
+            found[begin_us] = {"begin_us": begin_us, "end_us": end_us}
+        if begin_us in found:
+            found[begin_us] |= summary.to_dict(coverage=False)
+    return list(found.values())

@@ -62,8 +62,10 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
     rejected = sum(final.quarantined.values())
     learned = final.examples - final.examples_before
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
+    own = _rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)
     return (
-        *(_rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)),
+        *_retrieval_tiles(run),
+        *(own if run.metrics.spec.has_labels else ()),
         Tile("Examples", f"{final.examples:,}", formatting.rate(per_s) if per_s else "trained on"),
         Tile(
             "Embeddings",
@@ -72,6 +74,31 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
         ),
         Tile("Quarantined", f"{rejected:,}", "invalid records"),
         *(Tile(name.capitalize(), value, "") for name, value in final.skew.shown()),
+    )
+
+
+def _retrieval_tiles(run: Run) -> tuple[Tile, ...]:
+    top = None if run.metrics.retrieval is None else run.metrics.retrieval.total()
+    if top is None or top.hit_rate is None or top.popular_hit_rate is None:
+        return ()
+    apart = top.hit_rate - top.popular_hit_rate
+    return (
+        Tile(
+            f"HR@{top.k}, all items",
+            formatting.metric(top.hit_rate),
+            f"± {formatting.metric(top.margin)}; recently popular: {formatting.metric(top.popular_hit_rate)}",
+            apart > 0 if abs(apart) > (top.difference_margin or 0.0) else None,
+        ),
+        Tile(
+            f"NDCG@{top.k}, all items",
+            formatting.metric(top.ndcg),
+            f"recently popular: {formatting.metric(top.popular_ndcg)}",
+        ),
+        Tile(
+            f"Coverage@{top.k}",
+            formatting.metric(top.coverage, 3),
+            f"in {top.requests:,} requests; recently popular: {formatting.metric(top.popular_coverage, 3)}",
+        ),
     )
 
 
@@ -166,13 +193,16 @@ def _beside(name: str, own: float | None, rule: str, other: float | None) -> Til
 
 
 def _subtitle(run: Run) -> str:
-    windows = run.metrics.windows()
+    retrieval = run.metrics.retrieval
+    windows = run.metrics.windows() or ([] if retrieval is None else retrieval.windows())
     total = run.metrics.totals()
     text = f"Trained on {formatting.count(run.final.examples, 'example')}"
     if total.errors is None and total.click_rate is not None:
         text += f", {100 * total.click_rate:.3g} % of them positive"
     if windows and run.record_us is None:
         text += f"; events from {_day(windows[0].begin_us)} to {_day(run.final.event_ts_us)}"
+    if not run.metrics.spec.has_labels:
+        return f"{text}. A sample of the events was predicted before it was trained on."
     return f"{text}. Each example was predicted before it was trained on."
 
 

@@ -1,4 +1,4 @@
-"""The plots of a run: loss against the baseline, AUC, calibration, embedding count and throughput."""
+"""The plots of a run: hit rate and loss against baselines, AUC, calibration, embedding count and throughput."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ _LEAST_LOOKS = 8
 # The frozen model sees only a sample, so use fewer and larger points.
 _MOST_COMPARED = 24
 _LEAST_COMPARED = 200
+# The hit rate of fewer requests is mostly noise.
+_LEAST_REQUESTS = 100
 # Workers report their counts intermittently, so shorter steps would be noisy.
 _MOST_STEPS = 60
 
@@ -32,7 +34,7 @@ _MOST_STEPS = 60
 def run_plots(run: Run) -> tuple[Plot, ...]:
     """Return a run's plots, most important first, omitting plots with too little data."""
     points = course(run.metrics.windows())
-    plots: list[Plot] = []
+    plots = _retrieval_plots(run)
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
         plots += [_error_plot(run, points), _mean_plot(run, points)]
     elif len(points) >= _LEAST_POINTS:
@@ -45,6 +47,36 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
     if len(run.history) >= _LEAST_LOOKS:
         plots += [rows_plot(run.history), speed_plot(run.history)]
     return tuple(plots)
+
+
+def _retrieval_plots(run: Run) -> list[Plot]:
+    """Plot the hit rate and NDCG over all items beside those of recently popular items."""
+    metrics = run.metrics.retrieval
+    if metrics is None:
+        return []
+    requests = sum(one.summary.requests for one in metrics.windows())
+    points = metrics.windows(max(_LEAST_REQUESTS, requests / _MOST_STEPS))
+    if len(points) < _LEAST_POINTS:
+        return []
+    xs = [(one.begin_us + one.end_us) / 2 / (run.record_us or 1e6) for one in points]
+    plots = []
+    for title, name, meaning in (
+        (f"HR@{metrics.k}", "hit_rate", "The share of events whose item was recommended"),
+        (f"NDCG@{metrics.k}", "ndcg", "Like the hit rate, but a hit counts less at a lower rank"),
+    ):
+        model = Series("model", xs, [getattr(one.summary, name) for one in points], 0)
+        others = [getattr(one.summary, f"popular_{name}") for one in points]
+        popular = Series("recently popular", xs, others, 1, dashed=True)
+        plots.append(
+            Plot(
+                f"{title} over all items",
+                f"{meaning}; higher is better. Each point has about {requests // len(points):,} "
+                "sampled events, which were predicted before they were trained on.",
+                line_chart(_over_time(run, f"{title} by event time", title, (popular, model))),
+                _legend(model, popular),
+            )
+        )
+    return plots
 
 
 def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:

@@ -151,7 +151,7 @@ class Model:
     def metrics(self) -> dict[str, Any]:
         """The progressive metrics, for which each example was predicted before the model trained on it.
 
-        The keys are those of `trilith train --json`, such as auc, log_loss, rmse and verdict.
+        The keys are those of `trilith train --json`, such as auc, log_loss, rmse, hr@10 and verdict.
         """
         found = self._outcome("metrics")
         return {key: value for key, value in found.items() if key not in _OF_A_RUN}
@@ -238,7 +238,7 @@ class Model:
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
     def _repr_html_(self) -> str | None:
-        if self._fitted is None or not self._fitted.flushed().ledger.metrics.totals().examples:
+        if self._fitted is None or self._fitted.flushed().ledger.metrics.is_empty:
             return None
         # The frame keeps the report's styles apart from those of the notebook.
         page = html.escape(self.report())

@@ -1,4 +1,5 @@
 """Progressive validation, which scores each prediction before the model trains on its example.
 
-Interface: `progressive.ProgressiveMetrics`, `summary.MetricSummary`, `spec.MetricsSpec`, `heads` and `sums`.
+Interface: `progressive.ProgressiveMetrics`, `summary.MetricSummary`, `spec.MetricsSpec`, `heads`,
+`retrieval` and `sums`.
 """

@@ -15,6 +15,7 @@ from trilith.worker.metrics.groups import GroupedSums, encode
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_WINDOW, RankingMetrics, impression_keys
+from trilith.worker.metrics.retrieval import RetrievalMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PlainOrder
 from trilith.worker.metrics.sums import ScoreSums, logits_of, weight_units
@@ -37,7 +38,7 @@ class ProgressiveMetrics:
 
     Totals are bit-identical for any order and batching of the examples. An example whose prediction is NaN or
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
-    absolute and Poisson errors instead.
+    absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -55,15 +56,28 @@ class ProgressiveMetrics:
         is_compared = self._ranking is not None and self.spec.shown is not None
         self._popularity = Popularity() if is_compared else None
         self._freshness = self._new_freshness()
+        self.retrieval = self._new_retrieval()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing has been measured."""
+        has_requests = self.retrieval is not None and self.retrieval.total().requests > 0
+        return not (has_requests or self.totals().examples)
+
+    def _new_retrieval(self) -> RetrievalMetrics | None:
+        if self.spec.top_k is None:
+            return None
+        window_us = None if self.spec.window_s is None else round(self.spec.window_s * 1e6)
+        return RetrievalMetrics(self.spec.top_k, window_us, self.spec.keep_windows)
 
     def _new_freshness(self) -> FreshnessMetrics | None:
-        if self.spec.frozen_s is None or self.spec.of_numbers:
+        if self.spec.frozen_s is None or self.spec.of_numbers or not self.spec.has_labels:
             return None
         window_us = None if self.spec.window_s is None else round(self.spec.window_s * 1e6)
         return FreshnessMetrics(self.spec.frozen_s, window_us, round(self.spec.lateness_s * 1e6))
 
     def _new_ranking(self) -> RankingMetrics | None:
-        if not self.spec.impressions or self.spec.of_numbers:
+        if not self.spec.impressions or self.spec.of_numbers or not self.spec.has_labels:
             return None
         whole = self.spec.impression_column is None
         reach = 0 if whole else SLATE_REACH
@@ -259,6 +273,8 @@ class ProgressiveMetrics:
             self._popularity.merge(other._popularity)
         if self._freshness is not None and other._freshness is not None:
             self._freshness.merge(other._freshness)
+        if self.retrieval is not None and other.retrieval is not None:
+            self.retrieval.merge(other.retrieval)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the spec and the state as numbers, strings and bytes. Closed windows have no histograms."""
@@ -272,6 +288,7 @@ class ProgressiveMetrics:
             "ranking": None if self._ranking is None else self._ranking.to_dict(),
             **({} if self._popularity is None else {"popularity": self._popularity.to_dict()}),
             "freshness": None if self._freshness is None else self._freshness.to_dict(),
+            **({} if self.retrieval is None else {"retrieval": self.retrieval.to_dict()}),
         }
 
     @classmethod
@@ -350,6 +367,12 @@ class ProgressiveMetrics:
                 resets.append(f"metrics of the frozen model ({difference})")
             else:
                 self._freshness.load(state["freshness"])
+        # States of older releases have no top-k metrics. Start them from zero without a message.
+        if self.retrieval is not None and state.get("retrieval") is not None:
+            if difference := changed("top_k"):
+                resets.append(f"top-k metrics ({difference})")
+            else:
+                self.retrieval.load(state["retrieval"], windows=not changed("window_s"))
         return resets
 
 

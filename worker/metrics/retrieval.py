@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import math
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.worker.metrics.distinct import DistinctCount
+
 if TYPE_CHECKING:
-    from trilith.base.arrays import I64, U64
+    from collections.abc import Iterable, Mapping
+
+    from trilith.base.arrays import F64, I64, U64
+
+# The recent metrics pool the latest closed windows until they have this many requests.
+_LEAST_RECENT = 200
+# The half-width of a 95 % interval, in standard errors.
+_Z = 1.96
 
 
 class RetrievalSample(NamedTuple):
@@ -29,3 +40,238 @@ class RetrievalSample(NamedTuple):
             top=self.top[is_kept],
             popular=self.popular[is_kept],
         )
+
+
+class _Sums(NamedTuple):
+    """The sums of some requests. All but `requests` are weighted by the events that a request stands for.
+
+    The requests of one batch are correlated, so the `batch_` fields add products of each batch's sums: of its
+    events (e), its hits (h), and its hits minus the baseline's (d).
+    """
+
+    requests: float
+    events: float
+    squared_weights: float
+    hits: float
+    gains: float
+    popular_hits: float
+    popular_gains: float
+    batch_ee: float
+    batch_eh: float
+    batch_hh: float
+    batch_ed: float
+    batch_dd: float
+
+
+_WIDTH = len(_Sums._fields)
+
+
+@dataclass(frozen=True, slots=True)
+class RetrievalSummary:
+    """The top-k metrics of `requests` sampled events, which stand for `events` events.
+
+    The metrics are None without requests. Coverage is measured only in total.
+    margin, difference_margin: Half the 95 % interval of the hit rate, and of its difference from the baseline.
+    """
+
+    k: int
+    requests: int = 0
+    events: float = 0.0
+    hit_rate: float | None = None
+    ndcg: float | None = None
+    popular_hit_rate: float | None = None
+    popular_ndcg: float | None = None
+    margin: float | None = None
+    difference_margin: float | None = None
+    coverage: float | None = None
+    popular_coverage: float | None = None
+
+    def metrics(self, *, coverage: bool = True) -> dict[str, float | None]:
+        """Return the metrics of the model and of the baseline by name."""
+        pairs = {
+            "hr": (self.hit_rate, self.popular_hit_rate),
+            "retrieval_ndcg": (self.ndcg, self.popular_ndcg),
+            **({"coverage": (self.coverage, self.popular_coverage)} if coverage else {}),
+        }
+        return {
+            f"{name}@{self.k}{suffix}": value
+            for name, pair in pairs.items()
+            for suffix, value in zip(("", "_popular"), pair, strict=True)
+        }
+
+    def to_dict(self, *, coverage: bool = True) -> dict[str, float | None]:
+        return {
+            **self.metrics(coverage=coverage),
+            f"hr@{self.k}_margin": self.margin,
+            "retrieval_requests": self.requests,
+        }
+
+
+class RetrievalWindow(NamedTuple):
+    """The top-k metrics of the events with begin_us <= event time < end_us."""
+
+    begin_us: int
+    end_us: int
+    summary: RetrievalSummary
+
+
+class RetrievalMetrics:
+    """Mergeable top-k metrics, in total and for the latest `keep` event-time windows. Not thread-safe."""
+
+    def __init__(self, k: int, window_us: int | None, keep: int) -> None:
+        self.k, self._window_us, self._keep = k, window_us, keep
+        self._gains = 1 / np.log2(np.arange(k) + 2)
+        self._total: F64 = np.zeros(_WIDTH)
+        self._windows: dict[int, F64] = {}
+        self._distinct = {name: DistinctCount() for name in ("items", "top", "popular")}
+
+    def update(self, sample: RetrievalSample, event_ts_us: I64) -> None:
+        """Add a batch's sample. `event_ts_us` has the times of all the batch's examples."""
+        self._distinct["items"].add(sample.items)
+        if not len(sample.rows):
+            return
+        self._distinct["top"].add(sample.top[sample.top != 0])
+        self._distinct["popular"].add(sample.popular[sample.popular != 0])
+        own, popular = (
+            (top == sample.wanted[:, None]) @ self._gains for top in (sample.top, sample.popular)
+        )
+        self._total += _sums_of(own, popular, sample.weight)
+        if self._window_us is None:
+            return
+        numbers = event_ts_us[sample.rows] // self._window_us
+        for number in set(numbers.tolist()):
+            rows = numbers == number
+            self._add(number, _sums_of(own[rows], popular[rows], sample.weight))
+        self._forget()
+
+    def total(self) -> RetrievalSummary:
+        """Return the metrics of all requests."""
+        found = self._summary([self._total])
+        if not found.requests:
+            return found
+        items, top, popular = self._distinct.values()
+        # A restored model can recommend items that no counted event had.
+        known = max(items.union(top).union(popular).estimate(), 1.0)
+        return replace(
+            found,
+            coverage=min(top.estimate() / known, 1.0),
+            popular_coverage=min(popular.estimate() / known, 1.0),
+        )
+
+    def recent(self) -> RetrievalSummary:
+        """Return the metrics of the latest windows that have a few hundred requests, without the newest one."""
+        numbers, requests = sorted(self._windows)[:-1], 0.0
+        first = len(numbers)
+        while first and requests < _LEAST_RECENT:
+            first -= 1
+            requests += self._windows[numbers[first]][0]
+        return self._summary(self._windows[number] for number in numbers[first:])
+
+    def latest_half(self) -> RetrievalSummary | None:
+        """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
+        found, events, total = [], 0.0, _Sums(*self._total)
+        for number in sorted(self._windows, reverse=True):
+            if events >= total.events / 2:
+                break
+            found.append(self._windows[number])
+            events += _Sums(*found[-1]).events
+        latest = self._summary(found)
+        return latest if 0 < latest.requests < total.requests else None
+
+    def windows(self, least: float = 1) -> list[RetrievalWindow]:
+        """Return the kept windows in time order, joining adjacent ones until each has `least` requests."""
+        groups: list[list[int]] = []
+        requests = least
+        for number in sorted(self._windows):
+            if requests >= least:
+                groups.append([])
+                requests = 0
+            groups[-1].append(number)
+            requests += self._windows[number][0]
+        if requests < least and len(groups) > 1:
+            groups[-2:] = [groups[-2] + groups[-1]]
+        length_us = self._window_us or 0
+        return [
+            RetrievalWindow(
+                group[0] * length_us,
+                (group[-1] + 1) * length_us,
+                self._summary(self._windows[number] for number in group),
+            )
+            for group in groups
+        ]
+
+    def merge(self, other: RetrievalMetrics) -> None:
+        """Add the metrics of other events, which have the same settings."""
+        self._total += other._total
+        for number, sums in other._windows.items():
+            self._add(number, sums)
+        self._forget()
+        for name, count in other._distinct.items():
+            self._distinct[name] = self._distinct[name].union(count)
+
+    def to_dict(self) -> dict[str, Any]:
+        numbers = sorted(self._windows)
+        return {
+            "total": self._total.astype("<f8").tobytes(),
+            "numbers": np.array(numbers, "<i8").tobytes(),
+            "windows": np.array([self._windows[number] for number in numbers], "<f8").tobytes(),
+            **{name: count.to_bytes() for name, count in self._distinct.items()},
+        }
+
+    def load(self, state: Mapping[str, Any], *, windows: bool) -> None:
+        """Restore a result of to_dict(), with its windows or without. Raises KeyError or ValueError."""
+        self._total = np.frombuffer(state["total"], "<f8").reshape(_WIDTH).astype(np.float64)
+        self._distinct = {name: DistinctCount(state[name]) for name in self._distinct}
+        if windows:
+            numbers = np.frombuffer(state["numbers"], "<i8").tolist()
+            sums = np.frombuffer(state["windows"], "<f8").reshape(-1, _WIDTH)
+            self._windows = dict(zip(numbers, sums, strict=True))
+            self._forget()
+
+    def _add(self, number: int, sums: F64) -> None:
+        self._windows[number] = self._windows.get(number, 0.0) + sums
+
+    def _forget(self) -> None:
+        if len(self._windows) > self._keep:
+            for number in sorted(self._windows)[: -self._keep]:
+                del self._windows[number]
+
+    def _summary(self, parts: Iterable[F64]) -> RetrievalSummary:
+        sums = _Sums(*sum(parts, np.zeros(_WIDTH)).tolist())
+        if not sums.events > 0:
+            return RetrievalSummary(self.k)
+        own, popular = sums.hits / sums.events, sums.popular_hits / sums.events
+        # Few batches say little about their variance, so that of independent requests is the minimum.
+        size = sums.events**2 / sums.squared_weights
+        smoothed = (own * size + 2) / (size + 4)
+
+        def margin(mean: float, products: float, squares: float, least: float) -> float:
+            spread = squares - 2 * mean * products + mean * mean * sums.batch_ee
+            return _Z * math.sqrt(max(spread / sums.events**2, least / size))
+
+        apart = own - popular
+        return RetrievalSummary(
+            k=self.k,
+            requests=round(sums.requests),
+            events=sums.events,
+            hit_rate=own,
+            ndcg=sums.gains / sums.events,
+            popular_hit_rate=popular,
+            popular_ndcg=sums.popular_gains / sums.events,
+            margin=margin(own, sums.batch_eh, sums.batch_hh, smoothed * (1 - smoothed)),
+            difference_margin=margin(apart, sums.batch_ed, sums.batch_dd, abs(apart) + 1 / size),
+        )
+
+
+def _sums_of(own: F64, popular: F64, weight: float) -> F64:
+    """Return the _Sums of one batch, given each request's discounted gain for the model and the baseline."""
+    events = weight * len(own)
+    hits, popular_hits = weight * np.count_nonzero(own), weight * np.count_nonzero(popular)
+    apart = hits - popular_hits
+    return np.array(
+        [
+            *(len(own), events, weight * events),
+            *(hits, weight * own.sum(), popular_hits, weight * popular.sum()),
+            *(events * events, events * hits, hits * hits, events * apart, apart * apart),
+        ]
+    )

@@ -40,6 +40,11 @@
       note: (job) => `${whole(job.examples)} so far`,
     },
     {
+      title: "Hit rate", kind: "metric", from_zero: true,
+      lines: [["hit_rate", "model", 0], ["popular_hit_rate", "recently popular", 1]],
+      note: (job, latest) => `recently popular ${shown(latest("popular_hit_rate"), "metric")}; top ${cutoff(job)}, latest windows`,
+    },
+    {
       title: "AUC", kind: "metric", lines: [["auc", "AUC", 0]],
       note: (job) => {
         const plain = job.metrics.auc_by_recent_clicks;
@@ -68,6 +73,8 @@
       },
     },
   ];
+  /* Return the k of the top-k metrics, or undefined if the job does not recommend. */
+  const cutoff = (job) => Object.keys(job.metrics).find((name) => /^hr@\d+$/.test(name))?.slice("hr@".length);
   const since = (job, metric, kind) => {
     const total = job.metrics[metric];
     return total === null || total === undefined ? "" : `latest window; ${shown(total, kind)} overall`;
@@ -263,6 +270,11 @@
     if (job.event_time_spread_s >= 1) fact("Event-time spread", seconds(Math.round(job.event_time_spread_s)), "between workers");
     const {gauc, gauc_by_recent_clicks: plain} = job.metrics;
     if (gauc) fact("Slate ranking", `GAUC ${shown(gauc, "metric")}`, plain ? `${shown(plain, "metric")} by recent clicks` : "");
+    for (const [title, name] of [["HR", "hr"], ["NDCG", "retrieval_ndcg"], ["Coverage", "coverage"]]) {
+      const [own, popular, margin] = ["", "_popular", "_margin"].map((end) => job.metrics[`${name}@${cutoff(job)}${end}`] ?? null);
+      const value = `${shown(own, "metric")}${margin === null ? "" : ` ± ${shown(margin, "metric")}`}`;
+      if (own !== null) fact(`${title}@${cutoff(job)}`, value, `${shown(popular, "metric")} recently popular`);
+    }
     if (job.joined) {
       fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} waiting`);
       fact("Actions", whole(job.joined.actions));
