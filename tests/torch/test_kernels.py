@@ -57,7 +57,9 @@ def test_sums_equal_those_of_a_dictionary(width, n, distinct):
     places = {}
     for i, key in enumerate(keys.tolist()):
         places.setdefault(key, []).append(i)
-    total = hinted.summed(keys, np.arange(n), grads)
+    total = hinted.summed(
+        [(keys[part], part, grads[part]) for part in np.array_split(np.arange(n), 3)]
+    )
     assert total.keys.tolist() == list(places)
     assert total.hints.tolist() == [one[0] for one in places.values()]
     assert total.counts.tolist() == [len(one) for one in places.values()]

@@ -172,9 +172,7 @@ class Accumulator:
         parts = [one[:3] for one in lookups]
         if before is not None:
             parts.insert(0, before[:3])
-        if len(parts) == 1:
-            return summed(*parts[0])
-        total = summed(*map(np.concatenate, zip(*parts, strict=True)))
+        total = summed(parts)
         if before is not None:  # its keys keep their positions, and were counted once each
             total.counts[: before.keys.size] += before.counts - 1
         return total

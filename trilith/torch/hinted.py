@@ -12,7 +12,7 @@ from trilith.ps.messages import RowGradients
 from trilith.torch.kernels.rows import descend_rows, read_rows, sum_by_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.table import Table
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _BUCKETS_PER_KEY = 8
 _MOST_SPARSE_BUCKETS = 1 << 16
 
-_compiled: dict[object, Callable[..., int]] = {}
+_compiled: dict[object, Callable[..., Any]] = {}
 
 
 class Total(NamedTuple):
@@ -39,21 +39,24 @@ def pull(table: Table, keys: U64) -> tuple[F32, I64]:
     weights = np.empty((keys.size, rows.layout.width), np.float32)
     hints = np.empty(keys.size, np.int64)
     out, scratch = weights.ravel(), (np.empty_like(keys), np.empty_like(hints))
-    if _call(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch):
-        missing = np.flatnonzero(hints < 0)
-        weights[missing] = table.pull(keys[missing])
+    _call(read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch)
     return weights, hints
 
 
-def summed(keys: U64, hints: I64, grads: F32) -> Total:
-    """Sum the float32[n, dim] gradients of equal keys into new arrays, in order of first occurrence."""
-    n, width = grads.shape
+def summed(parts: Sequence[tuple[U64, I64, F32]]) -> Total:
+    """Sum the gradients of equal keys into new arrays, in order of first occurrence.
+
+    parts: The keys, row hints and float32[n, dim] gradients of at least one lookup.
+    """
+    n, width = sum(part[0].size for part in parts), parts[0][2].shape[1]
     size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
     buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
     unique, first_hints = np.empty(n, np.uint64), np.empty(n, np.int64)
     sums, counts = np.empty((n, width), np.float32), np.empty(n, np.uint32)
     outputs = unique, first_hints, sums.ravel(), counts
-    u = _call(sum_by_key, keys, hints, grads.ravel(), width, buckets, *outputs)
+    u = 0
+    for keys, hints, grads in parts:
+        u = _call(sum_by_key, keys, hints, grads.ravel(), width, u, buckets, *outputs)
     return Total(unique[:u], first_hints[:u], sums[:u], counts[:u])
 
 
@@ -69,11 +72,12 @@ def push(table: Table, total: Total) -> int:
             table.admission.advance(now_s)
             return 0
         if n < keys.size:
-            keys, grads, counts = (one.take(skipped[:n], 0) for one in (keys, grads, counts))
+            rest = skipped[:n]
+            keys, grads, counts = keys[rest], grads.take(rest, 0), counts[rest]
     return table.push(RowGradients(keys, grads, counts), now_s=now_s)[0]
 
 
-def _call(kernel: Any, *arguments: object) -> int:
+def _call(kernel: Any, *arguments: object) -> Any:
     """Call a kernel without numba's dispatch. Arrays must be contiguous and have the declared types."""
     if kernel not in _compiled:
         _compiled[kernel] = compiled_for(kernel, arguments)

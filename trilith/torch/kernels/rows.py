@@ -11,6 +11,7 @@ import numpy as np
 from trilith.base.arrays import F32, I32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.kernels.embedding import add_scaled
+from trilith.ps.kernels.admit import has_admission
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
     ANY_PLACE,
@@ -19,6 +20,7 @@ from trilith.ps.kernels.index import (
     N_LINES,
     NEXT_ROW,
     PLACES,
+    STASHED,
     TAGS_PER_LINE,
     address,
     find,
@@ -27,6 +29,7 @@ from trilith.ps.kernels.index import (
     second_bits,
     tag_of,
 )
+from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import (
     add_16_floats,
     copy_16_floats,
@@ -88,7 +91,8 @@ def _match(t: ReadArrays, line: Int, mixed: np.uint64) -> Int:
     """Return the first row of an index bucket that has the tag of this hash, or -1, without branching."""
     mask = match_tags(t.tags, line * TAGS_PER_LINE, tag_of(mixed)) & ANY_PLACE
     # Without a match, this reads the bucket's 4 unused bytes, which are always 0.
-    return row_at(t, line, lowest_bit(mask | _NO_PLACE)) - (mask == 0)
+    row: Int = row_at(t, line, lowest_bit(mask | _NO_PLACE)) - (mask == 0)
+    return row
 
 
 @inlined
@@ -106,7 +110,7 @@ def _search(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I64) -> N
         row = _match(t, load(hints, i), load(mixed, i))
         store(hints, i, row)
         store(pending, n_pending, np.int64(i))
-        n_pending += row < 0
+        n_pending += bool(row < 0)
     for at in range(n_pending):
         i = load(pending, at)
         store(hints, i, address(second_bits(load(mixed, i)), low, lines))
@@ -127,11 +131,10 @@ def read_rows(
     hints: I64,
     mixed: U64,
     pending: I64,
-) -> Int:
-    """Write each key's weights to `out` (float32[n * width]) and its row to `hints`. Return the misses.
+) -> None:
+    """Write each key's weights to `out` (float32[n * width]) as ps.kernels.pull does, and its row to `hints`.
 
-    A miss gets the hint -1, and its part of `out` is left unchanged. Keys without an unexpired row miss, and
-    those in the index's stash may. mixed, pending: Scratch for n values each.
+    A key without an unexpired row gets the hint -1. mixed, pending: Scratch for n values each.
     """
     n, width, stride = keys.shape[0], layout.width, layout.stride
     clock_s = load(t.counters, CLOCK_S)
@@ -150,19 +153,23 @@ def read_rows(
         else:
             store(pending, n_pending, np.int64(i))
             n_pending += 1
-    misses = 0
     for at in range(n_pending):
         i = load(pending, at)
         row = load(hints, i)
-        if row >= 0:  # the tag may have matched another key
+        # The tag may have matched another key, or the key may be in the stash.
+        if row >= 0 or load(t.counters, STASHED) > 0:
             row = find(t, stride // 2, load(keys, i), load(mixed, i))
         if row >= 0 and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s):
             _copy_row(out, i * width, t.words, row * stride + layout.weights_at, width)
             store(hints, i, row)
+            continue
+        store(hints, i, np.int64(-1))
+        if has_admission(_SLOT_ZERO, policies.admit_slot_policy):
+            for column in range(width):
+                store(out, i * width + column, np.float32(0))
         else:
-            store(hints, i, np.int64(-1))
-            misses += 1
-    return misses
+            kind, zeros, scale = policies.init_kind, policies.leading_zeros, policies.init_scale
+            init_weights(kind, out, i * width, width, zeros, scale, policies.seed, load(keys, i))
 
 
 @kernel
@@ -171,6 +178,7 @@ def sum_by_key(
     hints: I64,
     grads: F32,
     width: Int,
+    begin: Int,
     buckets: I32,
     out_keys: U64,
     out_hints: I64,
@@ -179,23 +187,25 @@ def sum_by_key(
 ) -> Int:
     """Sum the gradients of equal keys in order of first occurrence, and return the number of unique keys.
 
-    buckets: A zeroed hash table whose size is a power of two above the number of keys.
+    begin: The number of unique keys that earlier calls have written to the outputs.
+    buckets: A hash table, zeroed before the first call. Its size is a power of two above the number of all keys.
     """
     n, mask = keys.shape[0], buckets.shape[0] - 1
     for i in range(n):  # out_hints holds each key's bucket until it is overwritten
-        store(out_hints, i, np.int64(mix64(load(keys, i))) & mask)
+        store(out_hints, begin + i, np.int64(mix64(load(keys, i))) & mask)
     # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet.
-    unique = waiting = 0
+    unique, waiting = begin, 0
     for i in range(n):
-        key, at = load(keys, i), load(out_hints, i)
+        key, at = load(keys, i), load(out_hints, begin + i)
         place = np.int64(load(buckets, at)) - 1
         while place >= 0 and load(out_keys, place) != key:
             at = (at + 1) & mask
             place = np.int64(load(buckets, at)) - 1
         if place >= 0:
-            run = waiting * width
-            copy_floats(out_grads, unique * width - run, grads, i * width - run, run)
-            waiting = 0
+            if waiting:
+                run = waiting * width
+                _copy_row(out_grads, unique * width - run, grads, i * width - run, run)
+                waiting = 0
             _add_to_row(out_grads, place * width, np.float32(1), grads, i * width, width)
             store(out_counts, place, np.uint32(load(out_counts, place) + 1))
             continue
