@@ -1,0 +1,163 @@
+"""Compute what Recommend would return for training examples, from the shards' weights (ADR 0094)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.assemble import select
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.features import Cross
+from trilith.model.features.history import History
+from trilith.model.fids import missing_fid, slot_prefix
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.recommend.factors import Factoriser
+from trilith.serving.recommend.keeper import are_items
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.replica.weights import ModelWeights
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.clock import Clock
+    from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
+    from trilith.ps.client import RoutingClient
+    from trilith.ps.shard_spec import ShardSpec
+
+# The most examples that the model computes at once.
+_CHUNK = 2_048
+
+
+class _PulledWeights:
+    """A source of weights that pulls from the shards. The dense variables are pulled once for each round."""
+
+    def begin(self, client: RoutingClient, event_ts_us: int) -> None:
+        self._client, self._dense = client, client.pull_dense()
+        self._version = ModelVersion("", (ShardVersion(0, 0, 0, event_ts_us, 0),))
+
+    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+        return ModelWeights(self._client.pull(fids) if fids else {}, self._dense, {}, self._version)
+
+    def when_ready(self, callback: Callable[[], None]) -> None:
+        callback()
+
+
+class TrainingRecommender:
+    """Retrieves a shortlist and ranks it as Recommender does, but without a replica. Not thread-safe."""
+
+    def __init__(
+        self,
+        spec: FeatureSpec,
+        make_model: Callable[[], Model],
+        shards: Sequence[ShardSpec],
+        shortlist: int,
+        clock: Clock,
+    ) -> None:
+        self._spec, self._weights, self.shortlist = spec, _PulledWeights(), shortlist
+        replica = replica_of(shards, clock)  # stays empty
+        self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
+        self._factoriser = Factoriser(self._predictor)
+        self.item = self._factoriser.item.name
+        self._attributes = {one.name for one in spec.features if one.attribute_of == self.item}
+        self._crosses = [one for one in spec.features if isinstance(one, Cross)]
+        self._histories = [
+            one.name
+            for one in spec.features
+            if isinstance(one, History) and one.by not in {self.item, *self._attributes}
+        ]
+        # Features that have differed within a slate. They describe the item, so no request would have them.
+        self._varying: set[str] = set()
+
+    def recommend(
+        self, client: RoutingClient, batch: Batch, slates: I64 | None, rows: I64, items: U64, k: int
+    ) -> tuple[U64, list[U64], U64]:
+        """Rank `items` for the contexts of the examples `rows`. `slates` is each example's slate number.
+
+        Returns each request's top k (padded with 0), its excluded items, and the items that can be recommended.
+        """
+        self._weights.begin(client, int(batch.event_ts_us[0]))
+        if slates is not None:
+            self._varying |= self._varying_in(batch, slates)
+        contexts = self._without_item(select(batch, rows))
+        seen = [one.name for one in self._spec.with_fids if one.target == self.item]
+        excluded = [
+            np.concatenate([items[:0], *(contexts.columns[one].take(row).fids for one in seen)])
+            for row in np.arange(len(rows))[:, None]
+        ]
+        top, items = np.zeros((len(rows), k), np.uint64), items[are_items(items, self._weights)]
+        if not len(items):
+            return top, excluded, items
+        chunks = (items[at : at + _CHUNK] for at in range(0, len(items), _CHUNK))
+        factors = np.concatenate([self._factoriser.of_items(one).factors for one in chunks])
+        plain = self._completed(contexts, np.arange(len(rows) + 1))
+        for row, had in enumerate(excluded):
+            user = self._factoriser.user_vector(select(plain, np.array([row])))
+            scores = factors[:, 0] + factors[:, 1:] @ user
+            listed = items[_best(scores, max(self.shortlist, 2 * k) + len(had))]
+            listed = listed[~np.isin(listed, had)]
+            if len(listed):
+                best = listed[_best(self._scores(contexts, row, listed), k)]
+                top[row, : len(best)] = best
+        return top, excluded, items
+
+    def _scores(self, contexts: Batch, row: int, items: U64) -> F32:
+        """Return the full model's score of each item in one context."""
+        batch = select(contexts, np.full(len(items), row))
+        batch = replace(
+            batch, columns=self._crossed({**batch.columns, self.item: FidColumn(items)})
+        )
+        return self._predictor.logits(self._completed(batch, None)).reshape(len(items), -1)[:, 0]
+
+    def _completed(self, batch: Batch, slates: I64 | None) -> Batch:
+        """Fill in attributes and statistics. Histories stay, because the shards lack the batch's own events."""
+        found = self._predictor.completed(batch, slates)
+        histories = {name: batch.columns[name] for name in self._histories}
+        return replace(found, columns={**found.columns, **histories})
+
+    def _without_item(self, batch: Batch) -> Batch:
+        """Return the examples as requests: without labels, and without anything that describes their items."""
+        spec, columns, dense = self._spec, dict(batch.columns), batch.dense.copy()
+        unknown = {self.item, *self._attributes, *self._varying}
+        for field in spec.layout.fields:
+            if field.name in unknown and columns[field.name].offsets is not None:
+                columns[field.name] = FidColumn.empty(batch.size)
+            elif field.name in unknown:
+                missing = missing_fid(slot_prefix(field.name, field.slot))
+                columns[field.name] = FidColumn(np.full(batch.size, missing))
+        for name in unknown.intersection(spec.layout.spans):
+            span = spec.layout.spans[name]
+            # NaN makes the enrichers fill in the item's stored value.
+            dense[:, span] = np.nan if name in self._attributes else spec.unknown_inputs[span]
+        return Batch(batch.size, self._crossed(columns), dense, batch.event_ts_us)
+
+    def _crossed(self, columns: dict[str, FidColumn]) -> dict[str, FidColumn]:
+        return columns | {one.name: one.crossed(columns) for one in self._crosses}
+
+    def _varying_in(self, batch: Batch, slates: I64) -> set[str]:
+        """Return the features whose values differ between adjacent examples of a slate."""
+        rows = np.flatnonzero(slates[1:] == slates[:-1])
+        values = {
+            name: _sums(column)
+            for name, column in batch.columns.items()
+            if name not in self._histories
+        }
+        values |= {name: batch.dense[:, span] for name, span in self._spec.layout.spans.items()}
+        return {name for name, one in values.items() if (one[rows] != one[rows + 1]).any()}
+
+
+def _sums(column: FidColumn) -> U64:
+    """Return the sum of each example's feature IDs, modulo 2^64."""
+    if column.offsets is None:
+        return column.fids
+    return np.diff(np.append(np.uint64(0), np.cumsum(column.fids))[column.offsets])
+
+
+def _best(scores: F32, k: int) -> I64:
+    """Return the indices of up to k of the highest scores, best first."""
+    best = np.argpartition(-scores, k)[:k] if k < len(scores) else np.arange(len(scores))
+    return best[np.argsort(-scores[best], kind="stable")]

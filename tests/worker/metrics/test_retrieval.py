@@ -1,0 +1,131 @@
+"""Top-k metrics: their values, intervals, merging and saved state."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, replace
+
+import msgpack
+import numpy as np
+import pytest
+
+from trilith.cluster.coordinator.stream_state import summary_of
+from trilith.cluster.verdict import verdict_on
+from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.distinct import DistinctCount
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.metrics.retrieval import RetrievalSample
+from trilith.worker.step import BatchResult
+
+SPEC = MetricsSpec(window_s=10, top_k=3, has_labels=False)
+
+
+def ids(values):
+    return np.array(values, np.uint64)
+
+
+def sample_of(hits, popular_hits, weight=1.0):
+    """Requests for the item 1, which is first in the lists that hit."""
+    top, popular = (
+        np.where(np.c_[each], ids([1, 2, 3]), ids([4, 5, 0])) for each in (hits, popular_hits)
+    )
+    return RetrievalSample(
+        np.arange(len(top)), ids([1] * len(top)), top, popular, weight, ids(range(1, 9))
+    )
+
+
+def fed(batches, own=0.5, popular=0.3, spec=SPEC):
+    metrics = ProgressiveMetrics(spec)
+    for number in batches:
+        draws = np.random.default_rng(number).random((2, 20))
+        sample = sample_of(draws[0] < own, draws[1] < popular, 1 + number % 3)
+        metrics.retrieval.update(sample, (number * 20 + np.arange(20)) * 300_000)
+    return metrics
+
+
+def test_metrics_are_weighted_means_over_the_requests():
+    metrics, items = ProgressiveMetrics(SPEC), ids(range(1, 11))
+    top, popular = ids([[1, 2, 3], [4, 5, 6]]), ids([[2, 0, 0], [2, 0, 0]])
+    metrics.retrieval.update(
+        RetrievalSample(np.arange(2), ids([2, 9]), top, popular, 1.0, items), np.zeros(2, int)
+    )
+    later = RetrievalSample(np.array([1]), ids([3]), top[:1], popular[:1], 6.0, items)
+    metrics.retrieval.update(later, np.array([0, 25_000_000]))
+    total = metrics.retrieval.total()
+    assert (total.requests, total.events, total.hit_rate) == (3, 8, 7 / 8)
+    assert total.ndcg == pytest.approx((1 / math.log2(3) + 6 / 2) / 8)
+    assert (total.popular_hit_rate, total.popular_ndcg) == (1 / 8, 1 / 8)
+    assert (total.coverage, total.popular_coverage) == pytest.approx((0.6, 0.1), abs=0.01)
+    windows = [(one.begin_us, one.summary.hit_rate) for one in metrics.retrieval.windows()]
+    assert windows == [(0, 0.5), (20_000_000, 1.0)]
+
+
+@pytest.mark.parametrize("is_correlated", [False, True])
+def test_the_interval_covers_the_true_hit_rate(is_correlated):
+    rng, covered, margins = np.random.default_rng(0), 0, []
+    for _ in range(100):
+        metrics = ProgressiveMetrics(replace(SPEC, window_s=None)).retrieval
+        for _ in range(30):
+            hits = rng.random(10) < (rng.choice([0.05, 0.75]) if is_correlated else 0.4)
+            metrics.update(sample_of(hits, hits), np.zeros(10, int))
+        covered += abs(metrics.total().hit_rate - 0.4) <= metrics.total().margin
+        margins.append(metrics.total().margin)
+    assert covered >= 88
+    assert np.mean(margins) < (0.15 if is_correlated else 0.065)
+
+
+def test_merged_workers_equal_one_worker():
+    merged, whole = fed(range(0, 40, 2)), fed(range(40))
+    merged.merge(fed(range(1, 40, 2)))
+    assert asdict(merged.retrieval.total()) == pytest.approx(asdict(whole.retrieval.total()))
+    assert summary_of(merged) == pytest.approx(summary_of(whole))
+
+
+def test_a_saved_state_is_restored_or_reset_with_a_note():
+    state = msgpack.unpackb(msgpack.packb(fed(range(9)).to_dict()))
+    assert (
+        ProgressiveMetrics.from_dict(state, MetricsSpec.from_dict(state["spec"])).to_dict() == state
+    )
+    other = ProgressiveMetrics(replace(SPEC, top_k=5))
+    assert other.restore(state) == ["top-k metrics (top_k was 3, is 5)"]
+    assert other.is_empty
+    with pytest.raises(MetricsError):
+        ProgressiveMetrics(SPEC).restore(
+            {**state, "retrieval": {**state["retrieval"], "top": b"x"}}
+        )
+
+
+def test_the_state_of_a_job_without_top_k_metrics_has_no_new_keys_and_loads():
+    state = ProgressiveMetrics().to_dict()
+    assert not {"retrieval", "top_k", "has_labels"} & {*state, *state["spec"]}
+    assert ProgressiveMetrics(MetricsSpec(top_k=10)).restore(state) == []
+
+
+def test_a_result_for_some_examples_keeps_only_their_requests():
+    sample = sample_of([True, False, True], [False] * 3)._replace(rows=np.array([1, 4, 6]))
+    assert BatchResult(np.zeros(8), retrieval=sample).of_first(5).retrieval.rows.tolist() == [1, 4]
+    later = sample.among(np.arange(3, 8))
+    assert (later.rows.tolist(), later.top[:, 0].tolist()) == ([1, 3], [4, 1])
+
+
+@pytest.mark.parametrize(
+    ("batches", "own", "good", "text"),
+    [
+        (60, 0.6, True, "Recommends better"),
+        (60, 0.1, False, "RECOMMENDS WORSE"),
+        (60, 0.3, None, "about as well"),
+        (2, 0.9, None, "Too few events"),
+    ],
+)
+def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
+    verdict = verdict_on(fed(range(batches), own))
+    assert verdict.good is good
+    assert text in verdict.text
+
+
+@pytest.mark.parametrize("count", [1, 300, 12_000, 400_000])
+def test_distinct_ids_are_counted_once(count):
+    fids, one, other = np.arange(1, count + 1, dtype=np.uint64), DistinctCount(), DistinctCount()
+    one.add(fids[: 2 * count // 3])
+    other.add(np.repeat(fids[count // 3 :], 2))
+    assert one.union(other).estimate() == pytest.approx(count, rel=0.05)

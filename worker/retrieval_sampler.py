@@ -1,0 +1,234 @@
+"""Sample positive examples before training, and find what Recommend would have returned (ADR 0094).
+
+The cost is budgeted in examples, not in seconds, so a job samples the same events in every run. This module
+never modifies a shard.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import numpy as np
+
+from trilith.model.fids import is_anonymous
+from trilith.model.lookup import LookupBuilder
+from trilith.ps.client import RoutingClient
+from trilith.worker.learners import ForwardingLearner, Outcome
+from trilith.worker.metrics.retrieval import RetrievalSample
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.model.batch import Batch
+    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.stream.preparation import Prepared
+
+# The budget, in units of the cost of training on one example: a share of all examples, and an allowance that
+# grows with the square root of the first examples, so that a short run has a sample too.
+_SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 200, 50_000
+# The costs, in that unit, of computing or scoring an item, and the fixed costs of a request and a round.
+_PER_ITEM, _PER_REQUEST, _PER_ROUND = 0.2, 150, 600
+_LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
+# Beyond this many items, only those with the most positive examples of late are ranked.
+_MOST_ITEMS = 200_000
+# The half-lives of the baseline's counts, in positive examples.
+_HALF_LIVES = np.array([300.0, 3e3, 3e4, 3e5])
+# Waiting examples are counted when there are this many, or this many batches.
+_MOST_WAITING, _MOST_BATCHES = 1 << 18, 1 << 12
+# The half-lives are compared on this many events after each count.
+_COMPARED = 256
+
+
+class _Recommended(NamedTuple):
+    """The answers to m requests.
+
+    top: Each request's top k feature IDs, uint64[m, k], padded with 0.
+    excluded: The items that each request must not return. items: The items that can be recommended.
+    """
+
+    top: U64
+    excluded: Sequence[U64]
+    items: U64
+
+
+class Recommends(Protocol):
+    """Computes recommendations from the shards' current weights.
+
+    item: The name of the item feature. shortlist: The number of items that the model scores for a request.
+    """
+
+    item: str
+    shortlist: int
+
+    def recommend(
+        self, client: RoutingClient, batch: Batch, slates: I64 | None, rows: I64, items: U64, k: int
+    ) -> tuple[U64, Sequence[U64], U64]:
+        """Rank `items` for the contexts of the examples `rows`. `slates` is each example's slate number.
+
+        Returns the fields of _Recommended.
+        """
+        ...
+
+
+class SeenItems:
+    """The items that a worker has seen, with decayed counts of their positive examples.
+
+    The counts have several half-lives. The baseline uses the one that has predicted the most events so far.
+    """
+
+    def __init__(self, k: int, most: int = _MOST_ITEMS) -> None:
+        self._k, self._most = k, most
+        self._lookups = LookupBuilder({})
+        self._fids: U64 = np.empty(0, np.uint64)
+        self._counts: F64 = np.empty((len(_HALF_LIVES), 0))
+        self._hits = np.zeros(len(_HALF_LIVES))
+        self._waiting: list[tuple[U64, Bool]] = []
+        self._n_waiting = 0
+
+    def __len__(self) -> int:
+        """Return the number of items, without those that wait to be counted."""
+        return len(self._fids)
+
+    def add(self, items: U64, positive: Bool) -> None:
+        self._waiting.append((items, positive))
+        self._n_waiting += len(items)
+        if self._n_waiting >= _MOST_WAITING or len(self._waiting) >= _MOST_BATCHES:
+            self._count()
+
+    def fids(self) -> U64:
+        self._count()
+        return self._fids
+
+    def popular(self, among: U64, excluded: Sequence[U64]) -> U64:
+        """Return the k most popular of the items `among` for each list of excluded items, padded with 0."""
+        self._count()
+        counts = self._counts[np.argmax(self._hits)]
+        if len(among) < len(self._fids):
+            counts = counts * np.isin(self._fids, among)
+        best = self._fids[_largest(counts, self._k + max(map(len, excluded)))]
+        top = np.zeros((len(excluded), self._k), np.uint64)
+        for row, had in zip(top, excluded, strict=True):
+            own = best[(best[:, None] != had).all(axis=1)][: self._k]
+            row[: len(own)] = own
+        return top
+
+    def _count(self) -> None:
+        if not self._waiting:
+            return
+        items, positive = (np.concatenate(each) for each in zip(*self._waiting, strict=True))
+        self._waiting, self._n_waiting, known = [], 0, len(self._fids)
+        is_item = ~is_anonymous(items)
+        # The known items come first, so they keep their indices.
+        fids, places = self._lookups.unique(np.append(self._fids, items[is_item]))
+        events = places[known:][positive[is_item]]
+        ages = np.arange(len(events))[::-1]
+        counts = np.zeros((len(_HALF_LIVES), len(fids)))
+        for at, half_life in enumerate(_HALF_LIVES):
+            best = _largest(self._counts[at], self._k)
+            self._hits[at] += np.count_nonzero(events[:_COMPARED, None] == best)
+            counts[at] = np.bincount(events, np.exp2(-ages / half_life), len(fids))
+            counts[at, :known] += self._counts[at] * 2 ** (-len(events) / half_life)
+        if len(fids) > self._most:
+            # Among equal counts, the newest items stay.
+            kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._most :])
+            fids, counts = fids[kept], counts[:, kept]
+        self._fids, self._counts = fids, counts
+
+
+def _largest(counts: F64, k: int) -> I64:
+    """Return the indices of up to k of the largest positive counts, largest first."""
+    best = np.argpartition(-counts, k)[:k] if k < len(counts) else np.arange(len(counts))
+    best = best[np.argsort(-counts[best], kind="stable")]
+    return best[counts[best] > 0]
+
+
+class RetrievalSampler:
+    """Turns a few positive examples into top-k requests whenever the budget allows. Not thread-safe."""
+
+    def __init__(self, make_recommender: Callable[[], Recommends], k: int) -> None:
+        self._recommender, self._k = make_recommender(), k
+        self._items = SeenItems(k)
+        self._per_request = _PER_REQUEST + _PER_ITEM * self._recommender.shortlist
+        self._examples, self._spent = 0, 0.0
+        # The positive examples since the last round of requests, which the next round stands for.
+        self._events = 0
+
+    def sampling(self, learner: Learner, client: RoutingClient) -> Learner:
+        """Wrap a learner, so that its results have samples. Its batches must have their stateful features."""
+        # A client is not thread-safe, and the learner may have a second thread.
+        return _SamplingLearner(learner, self, RoutingClient(client.shards))
+
+    def sample(self, prepared: Prepared, client: RoutingClient) -> RetrievalSample | None:
+        """Observe a batch that is about to be trained on, and return its sample if it has one."""
+        batch, size = prepared.batch, prepared.batch.size - prepared.replayed
+        if not size or batch.labels is None:
+            return None
+        items = batch.columns[self._recommender.item].fids[:size]
+        positive = batch.labels.reshape(batch.size, -1)[:size, 0] > 0
+        if batch.weights is not None:
+            positive &= batch.weights[:size] > 0
+        self._examples += size
+        self._events += np.count_nonzero(positive)
+        found = None
+        if (requests := self._affordable()) and positive.any():
+            rows = np.flatnonzero(positive & ~is_anonymous(items))
+            found = self._requested(prepared, client, rows, requests) if len(rows) else None
+        self._items.add(items, positive)
+        return found
+
+    def _affordable(self) -> int:
+        """Return the size of a round of requests, or 0 if the budget does not allow one yet."""
+        of_items = _PER_ROUND + _PER_ITEM * len(self._items)
+        requests = min(max(round(of_items / self._per_request), _LEAST_REQUESTS), _MOST_REQUESTS)
+        allowance = _ALLOWANCE * math.sqrt(min(self._examples, _FIRST_EXAMPLES))
+        left = _SHARE * self._examples + allowance - self._spent
+        return requests if left >= of_items + requests * self._per_request else 0
+
+    def _requested(
+        self, prepared: Prepared, client: RoutingClient, rows: I64, requests: int
+    ) -> RetrievalSample:
+        batch, items = prepared.batch, self._items.fids()
+        if len(rows) > requests:
+            rows = rows[(2 * np.arange(requests) + 1) * len(rows) // (2 * requests)]
+        found = _Recommended(
+            *self._recommender.recommend(client, batch, prepared.slates, rows, items, self._k)
+        )
+        self._spent += _PER_ROUND + _PER_ITEM * len(items) + self._per_request * len(rows)
+        weight, self._events = self._events / len(rows), 0
+        wanted = batch.columns[self._recommender.item].fids[rows]
+        popular = self._items.popular(found.items, found.excluded)
+        # An event whose item Recommend excludes for its user tests nothing.
+        own = np.array([one not in had for one, had in zip(wanted, found.excluded, strict=True)])
+        return RetrievalSample(
+            rows[own], wanted[own], found.top[own], popular[own], weight, found.items
+        )
+
+
+class _SamplingLearner(ForwardingLearner):
+    def __init__(self, learner: Learner, sampler: RetrievalSampler, client: RoutingClient) -> None:
+        super().__init__(learner)
+        self._sampler, self._client = sampler, client
+        self._samples: deque[RetrievalSample | None] = deque()
+
+    def offer(self, ready: Ready) -> None:
+        self._samples.append(self._sampler.sample(ready.prepared, self._client))
+        self._learner.offer(ready)
+
+    def collect(self) -> Sequence[Outcome]:
+        return self._with_samples(self._learner.collect())
+
+    def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
+        settled, doubtful = self._learner.close()
+        return self._with_samples(settled), self._with_samples(doubtful)
+
+    def _with_samples(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
+        return [
+            one
+            if (sample := self._samples.popleft()) is None
+            else Outcome(one.prepared, replace(one.learned, retrieval=sample))
+            for one in outcomes
+        ]
