@@ -10,9 +10,9 @@ import pyarrow as pa
 
 from trilith.base.section import Name, key, section
 from trilith.model.arrow import Lists, nulls
-from trilith.model.batch import FidColumn
+from trilith.model.batch import Batch, FidColumn
 from trilith.model.features.categorical import MultiValued
-from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
     SequenceEntries,
@@ -26,17 +26,16 @@ from trilith.model.features.feature import (
     FidFeature,
     with_one_id,
 )
-from trilith.model.fids import IDENTITY_MASK, slot_prefix
+from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, U64
     from trilith.model.arrow import Column
-    from trilith.model.batch import Batch
-    from trilith.model.features.enricher import Examples, Keys, Pull
+    from trilith.model.features.enricher import Keys, Pull
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec
@@ -124,9 +123,19 @@ class Histories(Enricher):
         return [one.by for one in self.features]
 
     def keys(self, examples: Examples) -> Keys:
-        return examples.keys(
-            [(one.by, np.uint64(one.slot * _PATTERN & IDENTITY_MASK)) for one in self.features]
-        )
+        return examples.keys([(one.by, _salt(one)) for one in self.features])
+
+    def merged(self, feature: History, owners: U64, pull: Pull) -> FidColumn:
+        """Return one example's history, with the latest items of all `owners`, which are IDs of `feature.by`."""
+        keys = np.unique(owners[~is_anonymous(owners)]) ^ _salt(feature)
+        row = np.zeros((1, self.width), np.float32)
+        for stored in pull({self.table: keys})[self.table]:
+            row = self.rule.merge(row, stored[None])
+        zero = np.zeros(1, np.int64)
+        examples = Examples(Batch(1, {}, np.empty((1, 0), np.float32), zero))
+        nothing = SequenceEntries(np.zeros(1, np.bool_), zero)
+        found = latest_entries(examples, zero, nothing, row, np.zeros_like(row), feature.last)
+        return replace(found, fids=found.fids | slot_prefix(feature.name, feature.slot))
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -160,3 +169,7 @@ class Histories(Enricher):
                 # The model that served this may have had a longer history.
                 columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size, one.last)
         return replace(batch, columns=columns)
+
+
+def _salt(history: History) -> np.uint64:
+    return np.uint64(history.slot * _PATTERN & IDENTITY_MASK)

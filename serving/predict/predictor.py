@@ -26,6 +26,7 @@ from trilith.model.values import shown
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
 from trilith.serving.exploration.policies import Explore, Thompson, choose
 from trilith.serving.exploration.uncertainty import uncertainty
+from trilith.serving.predict.given_histories import with_given_histories
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
@@ -172,9 +173,12 @@ class Predictor:
             raise BadRequestError(str(error)) from error
         if extracted.rejections and not query.synthetic:
             raise _unusable(extracted, candidates, context or query.context)
-        return self.completed(
+        batch = self.completed(
             Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
         )
+        if query.histories or query.session or query.guest:
+            return with_given_histories(self.spec, batch, query, self.pull)
+        return batch
 
     def completed(self, batch: Batch, slates: I64 | None = None) -> Batch:
         """Return the batch with its statistics, histories and attributes. Raises NotReadyError.

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.arrow import lists_of
 from trilith.model.canonical import text_of
+from trilith.model.features.history import History
+from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.time_units import is_wrong_unit, wrong_unit_message
 from trilith.serving.errors import BadRequestError, FeatureValueError
-from trilith.serving.predict.inputs import column_of, list_column
+from trilith.serving.predict.inputs import column_of, input_fields, list_column
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.model.arrow import Column
+    from trilith.model.features import FeatureSpec
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.predict.inputs import InputField
 
@@ -37,6 +41,8 @@ class Query:
     candidates: One row per candidate. context: One shared row. event_ts_us: The time of the prediction.
     max_ids: A limit on the total number of feature IDs.
     synthetic: True for a synthetic warm-up query, whose invalid values are not rejected.
+    histories: The items that the context brings for a history feature, by its name: one row, latest first.
+    session, guest: As in a Recommend request, for a model with a history feature.
     """
 
     candidates: pa.RecordBatch
@@ -44,6 +50,9 @@ class Query:
     event_ts_us: int
     max_ids: int | None = None
     synthetic: bool = False
+    histories: Mapping[str, Column] = field(default_factory=dict)
+    session: tuple[str, ...] = ()
+    guest: str = ""
 
     @property
     def size(self) -> int:
@@ -55,12 +64,21 @@ class QueryRules:
     """The allowed fields and size limits of a prediction request.
 
     also: Extra columns to accept and log with impressions, namely count features and other models' inputs.
+    histories: The names of the history features, for which a context may bring items.
     """
 
     fields: Mapping[str, InputField]
     max_candidates: int
     max_ids: int | None = None
     also: frozenset[str] = frozenset()
+    histories: frozenset[str] = frozenset()
+
+
+def rules_of(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
+    """Return the rules for requests to a model with these features."""
+    also = frozenset(logged_statistic_columns(spec.statistics))
+    histories = frozenset(one.name for one in spec.features if isinstance(one, History))
+    return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories)
 
 
 def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Query:
@@ -83,11 +101,25 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
             twice,
             "this feature appears in both the context and the candidates; send it in only one of them",
         )
+    histories = {}
+    for name in rules.histories - rules.fields.keys() if rules.histories else ():
+        if name in candidates:
+            raise FeatureValueError(
+                name, "is a history; send it in the context, not with candidates"
+            )
+        if name in context:
+            histories[name] = context.pop(name)
+            if (count := len(lists_of(histories[name]).values)) > rules.max_candidates:
+                raise FeatureValueError(
+                    name,
+                    f"has {count} items, but this server accepts at most {rules.max_candidates}",
+                )
     for name in rules.fields:
         if name not in context and name not in candidates:
             context[name] = pa.nulls(1)
     candidates[_COUNT] = pa.nulls(size)
-    return Query(_batch(candidates), _batch(context), _event_time(request, now_us), rules.max_ids)
+    time_us = _event_time(request, now_us)
+    return Query(_batch(candidates), _batch(context), time_us, rules.max_ids, histories=histories)
 
 
 def checked_size(size: int, max_candidates: int) -> int:
@@ -127,7 +159,7 @@ def _event_time(request: pb.PredictRequest, now_us: int) -> int:
 class _Reader:
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
         self._fields = rules.fields
-        self._also = rules.also
+        self._also, self._histories = rules.also, rules.histories
         self._max_candidates = rules.max_candidates
         self._ignore_unknown = ignore_unknown
 
@@ -164,12 +196,12 @@ class _Reader:
 
     def _knows(self, name: str, candidate: int | None) -> bool:
         """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
-        if name in self._fields or name in self._also:
+        if name in self._fields or name in self._also or name in self._histories:
             return True
         if self._ignore_unknown:
             return False
         known = ", ".join(sorted(self._fields))
-        read = [column for column, field in self._fields.items() if name in field.features]
+        read = [column for column, one in self._fields.items() if name in one.features]
         instead = (
             f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
         )

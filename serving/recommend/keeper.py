@@ -53,7 +53,7 @@ class CatalogKeeper:
     """Keeps the retrieval item catalog and its IVF index up to date. Allows one writer and many readers."""
 
     def __init__(self, predictor: Predictor, exact_up_to: int | None) -> None:
-        self._replica = predictor.replica
+        self._replica, self._weights = predictor.replica, predictor.weights
         self._factoriser = Factoriser(predictor)
         self._exact_up_to = exact_up_to
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
@@ -95,6 +95,12 @@ class CatalogKeeper:
         )
         if learned != self._learned:
             self._learned, self._stale = learned, size
+
+    def load(self, fids: U64) -> None:
+        """Make the catalog hold these items as they are now. For weights that no replica holds, in place of look()."""
+        items = self.catalog.items
+        for chunk in _chunks(np.union1d(fids, items.fids[items.is_there])):
+            self._refresh(chunk)
 
     def forget(self) -> None:
         """Make the next look() rescan all items."""
@@ -152,9 +158,9 @@ class CatalogKeeper:
     def _refresh(self, fids: U64) -> None:
         places = self.catalog.places(fids)
         self._waits[places[(places >= 0) & (places < len(self._waits))]] = False
-        there = are_items(fids, self._replica)
+        there = are_items(fids, self._weights)
         if not self._has_warned and has_overlong_name(
-            fids[~there], partial(read_rows, self._replica)
+            fids[~there], partial(read_rows, self._weights)
         ):
             self._has_warned = True
             logger.warning(

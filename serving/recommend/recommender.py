@@ -13,14 +13,29 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.assemble import select
-from trilith.model.fids import slot_prefix
+from trilith.model.batch import FidColumn
+from trilith.model.features.history import History
+from trilith.model.fids import missing_fid, slot_prefix
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
+from trilith.serving.predict.given_histories import (
+    given_items,
+    user_histories,
+    with_given_histories,
+)
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
 from trilith.serving.recommend.filters import filters_of, passes, values_of
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
 from trilith.serving.recommend.messages import TopItems
+from trilith.serving.recommend.similarity import (
+    POPULAR,
+    direction_of,
+    embeddings_of,
+    nearest,
+    personal_reasons,
+    similarity_reasons,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -122,24 +137,87 @@ class Recommender:
                 column,
                 "this feature describes the item to recommend; remove it from the request's context",
             )
-        filters, batch = filters_of(request.where, self._spec), self._predictor.batch_of(context)
-        had = (
-            []
-            if request.include_had
-            else [
-                batch.columns[one.name].fids
-                for one in self._spec.with_fids
-                if one.target == self._item.name
-            ]
-        )
-        excluded = np.concatenate([self._fids(request.exclude), *had])
+        filters, excluded = filters_of(request.where, self._spec), self._fids(request.exclude)
+        if request.similar_to:
+            return self._similar(self._fids(request.similar_to), context, k, filters, excluded)
+        if request.guest and not user_histories(self._spec):
+            raise BadRequestError(
+                f"this model stores no history that guest could refer to; add a feature of kind history "
+                f"with of: {self._item.name} to its job file, or omit guest"
+            )
+        context = replace(context, session=tuple(request.session), guest=request.guest)
+        batch = self._predictor.batch_of(context)
+        history = self._history(context, batch)
+        if not request.include_had:
+            excluded = np.append(excluded, history)
         with self._lock:
             user_vector = self._factoriser.user_vector(batch)
-        wanted = min(max(self._listed, 2 * k), self._most)
+        search = partial(self._search, user_vector, filters=filters)
+        best = self._top(search, context, k, filters, excluded, is_ranked=True)
+        shown = self._fids(best.items)
+        reasons = personal_reasons(self.keeper.catalog, shown, user_vector, history, self._names)
+        return best._replace(reasons=reasons)
+
+    def _history(self, context: Query, batch: Batch) -> U64:
+        """Return all items that a query's user has had, including those that did not fit into its `batch`."""
+        spec, found = self._spec, [self._fids(context.session)]
+        own = [one for one in spec.with_fids if one.target == self._item.name]
+        found += [given_items(spec, one, context) for one in own if isinstance(one, History)]
+        batches = [batch]
+        if context.session or context.guest or context.histories:
+            stored = replace(context, session=(), guest="", histories={})
+            batches.append(self._predictor.batch_of(stored))
+        if context.guest:
+            user = user_histories(spec)[0].by
+            nobody = FidColumn(np.array([missing_fid(np.uint64(0))], np.uint64))
+            alone = replace(batch, columns={**batch.columns, user: nobody})
+            guest = replace(stored, guest=context.guest)
+            batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
+        found += [each.columns[one.name].fids for each in batches for one in own]
+        return np.unique(np.concatenate(found))
+
+    def _similar(
+        self, given: U64, context: Query, k: int, filters: Sequence[AttributeFilter], excluded: U64
+    ) -> TopItems:
+        """Return the items nearest to the given ones, or the best for an unknown user if none of them is known."""
+        if not self._factoriser.dim:
+            raise BadRequestError(
+                "this model has no embeddings by which items could be similar; use the model kind "
+                "recommender, fm, deepfm or dcn"
+            )
+        catalog = self.keeper.catalog
+        direction = direction_of(embeddings_of(catalog, given))
+
+        def search(count: int) -> U64:
+            if not direction.any():
+                return self._search(direction, count, filters)
+            items = catalog.items
+            allowed = passes(filters, items.attributes, items.is_there)
+            return items.fids[nearest(items, direction, count, allowed)]
+
+        best = self._top(search, context, k, filters, np.append(excluded, given), is_ranked=False)
+        if not direction.any():
+            return best._replace(reasons=[POPULAR] * len(best.items))
+        shown = self._fids(best.items)
+        return best._replace(reasons=similarity_reasons(catalog, shown, given, self._names))
+
+    def _top(
+        self,
+        search: Callable[[int], U64],
+        context: Query,
+        k: int,
+        filters: Sequence[AttributeFilter],
+        excluded: U64,
+        *,
+        is_ranked: bool,
+    ) -> TopItems:
+        """Return the top k items of a search, without reasons. is_ranked: Whether the model orders them."""
+        wanted = min(max(self._listed * is_ranked, 2 * k), self._most)
         while True:
-            fids, names = self._shortlist(user_vector, wanted, filters, excluded)
+            fids, names = self._shortlist(search, wanted, excluded)
             if not names:
-                return self._best([], context, batch, np.empty(0, np.int64), k)
+                batch = self._predictor.batch_of(context)
+                return self._best([], context, batch, np.empty(0, np.int64), k, is_ranked=False)
             query = self._query(context, names)
             listed = self._predictor.batch_of(query)
             # Recheck the filters, since the catalog may lag behind the replica.
@@ -149,16 +227,18 @@ class Recommender:
                 np.ones(len(names), np.bool_),
             )
             if there.sum() >= k or there.all() or len(excluded) > _SPARE * self._most:
-                return self._best(names, query, listed, np.flatnonzero(there), k)
+                return self._best(
+                    names, query, listed, np.flatnonzero(there), k, is_ranked=is_ranked
+                )
             excluded = np.append(excluded, fids[~there])
 
     def _shortlist(
-        self, user_vector: F32, wanted: int, filters: Sequence[AttributeFilter], excluded: U64
+        self, search: Callable[[int], U64], wanted: int, excluded: U64
     ) -> tuple[U64, list[str]]:
-        """Return the IDs and names of the top items by dot product that the replica still has."""
+        """Return the IDs and names of the top items of a search that the replica still has."""
         requested = wanted + wanted // 8 + len(excluded)
         while True:
-            found = self._search(user_vector, requested, filters)
+            found = search(requested)
             # An item that was removed and re-added during the search can appear twice.
             fids = found[np.sort(np.unique(found, return_index=True)[1])]
             fids = fids[~np.isin(fids, excluded)]
@@ -187,6 +267,9 @@ class Recommender:
         found = values_of(self._item, names, self._spec).astype(np.uint64)
         return found | slot_prefix(self._item.name, self._item.slot)
 
+    def _names(self, fids: U64) -> list[str]:
+        return decoded_names(fids, partial(read_rows, self._predictor.weights))[0]
+
     def _query(self, context: Query, names: list[str]) -> Query:
         [column] = self._item.columns
         candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
@@ -194,15 +277,24 @@ class Recommender:
             context, candidates=candidates, context=context.context.drop_columns([column])
         )
 
-    def _best(self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int) -> TopItems:
+    def _best(
+        self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int, *, is_ranked: bool
+    ) -> TopItems:
         found = self._predictor.predict_batch(batch)
-        best = allowed[np.argsort(-found.probabilities[allowed], kind="stable")[:k]]
+        if is_ranked:
+            allowed = allowed[np.argsort(-found.probabilities[allowed], kind="stable")]
+        best = allowed[:k]
         if self._predictor.depends_on_slate and 0 < len(best) < batch.size:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
             names = [names[at] for at in best.tolist()]
             query = replace(query, candidates=query.candidates.take(best))
             return self._best(
-                names, query, self._predictor.batch_of(query), np.arange(len(best)), k
+                names,
+                query,
+                self._predictor.batch_of(query),
+                np.arange(len(best)),
+                k,
+                is_ranked=is_ranked,
             )
         heads = {name: scores[best] for name, scores in found.heads.items()}
         found = replace(found, probabilities=found.probabilities[best], heads=heads)
@@ -211,7 +303,7 @@ class Recommender:
             replace(query, candidates=query.candidates.take(best)),
             self._predictor.with_known(found, select(batch, best)),
             len(self.keeper.catalog),
-            ["predicted"] * len(best),
+            [],
         )
 
 

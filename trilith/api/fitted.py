@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import ThreadpoolController
@@ -12,6 +12,7 @@ from trilith.api.errors import warn
 from trilith.api.input_data import TableData, passes_wanted
 from trilith.api.progress_line import progress_line
 from trilith.ingest.errors import RecordsError
+from trilith.tools.inline.recommendations import InlineRecommender
 from trilith.tools.inline.single_records import SingleRecords
 
 if TYPE_CHECKING:
@@ -39,6 +40,10 @@ class Fitted:
         if self._single is None:
             self._single = SingleRecords(self.engine)
         return self._single
+
+    @cached_property
+    def recommender(self) -> InlineRecommender:
+        return InlineRecommender(self.engine)
 
     def flushed(self) -> InlineEngine:
         if self._single is not None:

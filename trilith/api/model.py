@@ -17,7 +17,13 @@ from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted, one_blas_thread
 from trilith.api.frames import plain_value
 from trilith.api.input_data import TableData, input_data
-from trilith.api.model_keys import check_keys, job_of, keys_of, with_tables_as_source
+from trilith.api.model_keys import (
+    check_keys,
+    is_recommender,
+    job_of,
+    keys_of,
+    with_tables_as_source,
+)
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
@@ -27,6 +33,7 @@ from trilith.job.open_source import NoSource
 from trilith.job.planner import resolve
 from trilith.job.problems import did_you_mean
 from trilith.model.event_time import OffsetClock
+from trilith.serving.recommend.messages import recommend_request, similar_texts
 from trilith.tools.inline import saving
 from trilith.tools.inline.predictions import predicted
 from trilith.tools.report import Run, render_page, run_page
@@ -40,7 +47,10 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F32
     from trilith.ps.store.definition import Definition
+    from trilith.serving.recommend.messages import Recommendation, Where
+    from trilith.serving.requests import FeatureValue
     from trilith.tools.inline.engine import InlineEngine
+    from trilith.tools.inline.recommendations import InlineRecommender
     from trilith.tools.inline.saving import EngineCopy
 
 # The members of `trilith train --json` that describe a run rather than a model.
@@ -58,7 +68,8 @@ class Model:
     >>> model.predict({"item": ["lamp", "chair"]}).round().tolist()
     [1.0, 0.0]
 
-    kind: "logistic", "fm", "deepfm" or "dcn", or the job file's `model` section.
+    kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender
+        takes the columns `user` and `item` and no label, and its `features` are the item's attributes.
     label: The column to predict, or the `label` section. A list of these gives a multi-task model.
     time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
     features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
@@ -111,6 +122,7 @@ class Model:
         A multi-task model returns one column for each label, and a model with `explode` one value for each
         item. A row with an invalid value gets NaN, with a DataWarning.
         """
+        self._check_predicts()
         engine = self._engine("predict")
         opened = input_data(data, self._keys, self._folder)
         reader, chunks = opened.records(
@@ -131,16 +143,71 @@ class Model:
 
         A missing key is a missing value. Raises RecordsError if a value is invalid.
         """
+        self._check_predicts()
         fitted = self._fitted or self._first_record(x)
         found = fitted.single.predict(_record(x))
         heads = fitted.engine.plan.examples.label.loss.heads
         return dict(zip(heads, found, strict=True)) if heads else found[0]
+
+    def recommend(
+        self,
+        user: Any = None,
+        k: int = 10,
+        *,
+        session: FeatureValue = None,
+        guest: FeatureValue = None,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+        include_had: bool = False,
+    ) -> Recommendation:
+        """Return the top k items, as a server of this model would. See PredictClient.recommend for the options.
+
+        >>> import trilith
+        >>> log = {"user": [n // 2 for n in range(400)], "item": ["tent", "stove", "pen", "ink"] * 100}
+        >>> model = trilith.Model("recommender", user="user", item="item").fit(log)
+        >>> best = model.recommend(session=["tent"], k=1)
+        >>> best.items, best.reasons
+        (('stove',), ('after tent',))
+
+        user: The user's ID, a mapping with the features of the context, or None for a visitor without an ID.
+
+        Other kinds than "recommender" need `serve={"recommend": {"item": FEATURE}}`, and their first call
+        after training reads all items. Raises BadRequestError for an invalid argument.
+        """
+        recommender = self._recommender("recommend")
+        if hasattr(user, "items"):
+            context = _record(user)
+        else:
+            context = {} if user is None else {recommender.user_column(): plain_value(user)}
+        request = recommend_request(context, k, where, exclude, session=session, guest=guest)
+        request.include_had = include_had
+        with one_blas_thread():
+            return recommender.recommend(request)
+
+    def similar(
+        self,
+        items: FeatureValue,
+        k: int = 10,
+        *,
+        context: Mapping[str, Any] | None = None,
+        where: Where | None = None,
+        exclude: FeatureValue = None,
+    ) -> Recommendation:
+        """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
+        recommender = self._recommender("similar")
+        request = recommend_request(
+            None if context is None else _record(context), k, where, exclude
+        )
+        request.similar_to.extend(similar_texts(items))
+        with one_blas_thread():
+            return recommender.recommend(request)
 
     def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
         """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
 
         Raises RecordsError if a value is invalid, and then leaves the model unchanged.
         """
+        self._check_label(y)
         fitted, record = self._fitted or self._first_record(x), _record(x)
         if y is not None:
             record.update(y if isinstance(y, dict) else {fitted.label: y})
@@ -268,11 +335,25 @@ class Model:
             )
         return self._fitted.flushed()
 
+    def _recommender(self, wanted: str) -> InlineRecommender:
+        self._engine(wanted)
+        assert self._fitted is not None  # noqa: S101  # it has an engine
+        return self._fitted.recommender
+
+    def _check_predicts(self) -> None:
+        if is_recommender(self._given):
+            raise SpecError("a recommender scores no given rows; call recommend or similar instead")
+
+    def _check_label(self, y: Any) -> None:
+        if y is not None and is_recommender(self._given):
+            raise SpecError("a recommender trains on positive events and takes no labels; omit y")
+
     def _outcome(self, wanted: str) -> dict[str, Any]:
         engine = self._engine(wanted)
         return outcome(engine.plan.name, engine.progress(), engine.ledger.metrics, None)
 
     def _opened(self, data: Any, y: Any, keys: Keys) -> TableData | FileData:
+        self._check_label(y)
         opened = input_data(data, keys, self._folder)
         if isinstance(y, str):
             raise SpecError(f"y takes the labels themselves; pass label={y!r} to Model instead")

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 _SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
 _LABEL_KEYS = ("positive_if", "loss")
 DEFAULT_LABEL = "label"
+# The event time of a recommender without `time`.
+_IN_ORDER = {"records_per_s": 1}
 # A bucket boundary below every value of a numeric feature.
 _BELOW_ALL = -LARGEST_INPUT
 
@@ -117,11 +119,32 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
             name, value = home, {name: value}
         both = isinstance(value, dict) and isinstance(keys.get(name), dict)
         keys[name] = keys[name] | value if both else value
+    if is_recommender(keys):
+        return _with_recommender_defaults(keys)
     explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
     is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {*explode}
     if "label" in keys or not (is_made or keys.get("labels")):
         keys["label"] = {"column": DEFAULT_LABEL, **keys.get("label", {})}
     return keys
+
+
+def is_recommender(keys: Keys) -> bool:
+    return bool(keys["model"].get("kind") == "recommender")
+
+
+def _with_recommender_defaults(keys: Keys) -> Keys:
+    """Add the features of the user and the item, and make all other listed features attributes of the item."""
+    model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
+    entries = keys.get("features", [])
+    ids = list(dict.fromkeys(str(model[role]) for role in ("user", "item")))
+    listed = [one.get("name") for one in entries]
+    defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
+    features = [
+        {"name": one.get("name"), **defaults[one.get("name") not in ids], **one}
+        for one in (*({"name": name} for name in ids if name not in listed), *entries)
+    ]
+    time = keys.get("event_time", _IN_ORDER)
+    return {**keys, "model": model, "features": features, "event_time": dict(time)}
 
 
 def check_keys(keys: Keys, folder: Path) -> None:
@@ -151,6 +174,10 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
         used = {*_used_columns(keys), *lists.values()}
         entries = [{"name": name} for name in (*names, *lists) if name not in used or name in lists]
         entries = list({one["name"]: one for one in entries}.values())
+    if is_recommender(keys) and keys["event_time"] == _IN_ORDER:
+        for name in names:
+            if (column := column_of(name)) is not None and pt.is_timestamp(column.type):
+                warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
     found = []
     for entry in entries:
         name = entry.get("column") or entry.get("name")

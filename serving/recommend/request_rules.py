@@ -1,0 +1,33 @@
+"""Validate a Recommend request and parse its context, in the same way for every kind of recommender."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.errors import BadRequestError
+from trilith.serving.predict.query import read_query
+
+if TYPE_CHECKING:
+    from trilith.serving.predict.query import Query, QueryRules
+
+
+def context_of(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> Query:
+    """Check a request's lists, and return its context as a query of one candidate. Raises BadRequestError."""
+    for name in ("session", "similar_to"):
+        if (size := len(getattr(request, name))) > rules.max_candidates:
+            raise BadRequestError(
+                f"{name} has {size} items, but this server's limit is {rules.max_candidates} "
+                "(serve.max_candidates); send fewer"
+            )
+    if request.similar_to and (request.session or request.guest):
+        raise BadRequestError(
+            "similar items do not depend on a user; send similar_to without session and guest"
+        )
+    requested = pb.PredictRequest(
+        context=request.context,
+        candidates=[pb.Candidate()],
+        event_ts_us=request.event_ts_us if request.HasField("event_ts_us") else None,
+        ignore_unknown_features=request.ignore_unknown_features,
+    )
+    return read_query(requested, rules, now_us)
