@@ -15,6 +15,7 @@ from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
 from trilith.model.models.linear import LINEAR
+from trilith.model.models.recommender import RecommenderModel
 from trilith.model.normalised import normalised
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
@@ -40,6 +41,8 @@ _STEP_EXAMPLES = 64
 _HEADS_EXAMPLES = 32
 # The step size with statistics. They already describe new IDs, so larger steps lose little quality.
 _COUNTED_EXAMPLES = 512
+# Larger batches of a recommender are faster, but train its ranker on fewer requests.
+_RECOMMENDER_EVENTS = 256
 # For multi-label models: the learning rate summed over all features, and its bounds per feature.
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 
@@ -150,6 +153,8 @@ class Defaults:
         train = self.job.settings.train
         if train.batch_size:
             return train.batch_size
+        if isinstance(self._model, RecommenderModel):
+            return _RECOMMENDER_EVENTS
         if self.loss.heads:
             return _HEADS_EXAMPLES
         if self._model.has_layers and self.job.settings.statistics is not None:

@@ -8,6 +8,7 @@ from trilith.job.document import ErrorLocations, url_or_path
 from trilith.job.resolve_examples import event_time_of, label_of
 from trilith.job.resolve_statistics import slate_column_of
 from trilith.model.event_time import EventTimeSpec
+from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
@@ -34,7 +35,7 @@ def definition_of(job: LoadedJob) -> dict[str, Any]:
     time = event_time_of(job, errors)
     if isinstance(time, EventTimeSpec):
         found["event_time"] = {"column": time.column, "unit": time.format}
-    if settings.labels is None:
+    if settings.labels is None and not isinstance(settings.model, RecommenderModel):
         found["label"] = {"column": label_of(job, errors).columns[0]}
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}

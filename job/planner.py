@@ -25,12 +25,14 @@ from trilith.job.resolve_examples import (
     event_time_of,
     explode_of,
     feature_spec,
+    has_clock,
     label_of,
     named_features,
     unique_events,
 )
 from trilith.job.resolve_guard import column_checks, guard_of
 from trilith.job.resolve_negatives import check_negatives, sampling_of
+from trilith.job.resolve_recommender import check_recommender, with_recommender_tables
 from trilith.job.resolve_runtime import (
     check_cluster,
     cluster_section,
@@ -92,6 +94,7 @@ def resolve(
     n_shards = settings.train.shards if shards is None else shards
     if spread is not None:
         n_shards = cluster.shards
+    check_recommender(job, errors, has_clock=has_clock(job))
     join_spec(job, errors)
     check_negatives(job, errors)
     if settings.stages is not None:
@@ -233,6 +236,7 @@ def _model_plan(
     def make_shards(number: int) -> tuple[ShardSpec, ...]:
         _check_grain(job, number, errors)
         specs = shard_specs(job, features, model, number, errors, learned)
+        specs = with_recommender_tables(specs, model)
         return with_state_tables(specs, features, unique, learned)
 
     made = make_shards(shards)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.sources.passes import name_in_source
 from trilith.job.problems import did_you_mean
+from trilith.job.resolve_recommender import event_weights
 from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
@@ -17,6 +18,7 @@ from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.missing import USUAL_MISSING, MissingTexts
+from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.optimizers import Kalman
 from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -129,6 +131,8 @@ def _recommended(
     JobFileError.
     """
     settings, path = job.settings, ("serve", "recommend")
+    if isinstance(settings.model, RecommenderModel):
+        return settings.model.item
     if settings.serve.recommend is None:
         return None
     if settings.serve.parts > 1:
@@ -198,6 +202,8 @@ def heads_of(job: LoadedJob) -> tuple[Head, ...]:
 
 def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
     """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
+    if isinstance(job.settings.model, RecommenderModel):
+        return event_weights(job, job.settings.model)
     if job.settings.labels is not None:
         return _head_labels(job, errors)
     section, explode = job.settings.label, job.settings.explode

@@ -17,6 +17,7 @@ from trilith.job.open_kafka import open_producer
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_access import LAST_PORT, access, host_and_port
 from trilith.job.resolve_examples import heads_of, unique_events
+from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.server.impressions import ITEM, RESERVED
 from trilith.worker.stream.replay import ReplaySpec
@@ -56,6 +57,7 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
     heads = heads or (("", loss.of_numbers),)
     negatives = job.settings.negatives
+    is_recommender = isinstance(job.settings.model, RecommenderModel)
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
@@ -64,9 +66,11 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
             or (negatives is not None and negatives.draw is not None),
             # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
-            if timed and not all(numbers for _, numbers in heads)
+            if timed and not is_recommender and not all(numbers for _, numbers in heads)
             else None,
             of_numbers=loss.of_numbers,
+            has_labels=not is_recommender,
+            top_k=train.metrics.ndcg_at if is_recommender else None,
             heads=heads if loss.heads else (),
         )
     if train.initial_bias is not None and (loss.of_numbers or loss.heads):

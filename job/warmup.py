@@ -20,6 +20,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
+from trilith.model.models.recommender import Recommending
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.client import RoutingClient
@@ -41,6 +42,7 @@ from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.recommender_learner import RecommenderLearner
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, Prepared
@@ -75,11 +77,14 @@ def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
     client, stages = RoutingClient(shards), Stages(ManualClock())
     features, heads = plan.examples.features, 0
     learner: Learner
-    if plan.train.grain == "example" or (plan.train.grain == "auto" and has_local_shard(client)):
-        learner = example_learner(plan.make_model(), layout, client, 0, stages)
+    if isinstance(model := plan.make_model(), Recommending):
+        recommender = RecommenderLearner(model, client, 0, stages, plan.train.metrics.ndcg_at)
+        learner = recommender.planning(recommender)
+    elif plan.train.grain == "example" or (plan.train.grain == "auto" and has_local_shard(client)):
+        learner = example_learner(model, layout, client, 0, stages)
     else:
         heads = len(plan.examples.label.loss.heads)
-        learner = BatchLearner(plan.make_model(), client, 0, stages)
+        learner = BatchLearner(model, client, 0, stages)
     learner = EnrichingLearner(learner, client, layout, features.enrichers)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
     if plan.train.metrics.frozen_s is not None and is_alone:
@@ -188,6 +193,8 @@ def warm_up_learner(
     lookups = LookupBuilder(layout.tables)
     for step in range(2):
         batch = _synthetic(layout, step, heads)
+        if step and batch.labels is not None:
+            batch.labels[:] = 1  # a recommender only counts positive events
         each, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
         seen = CountedExamples(batch, each, each, numbers=numbers if counted_numbers else None)
         prepared = Prepared(_no_records(), batch, seen=seen)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U32
+    from trilith.base.arrays import F32, I64, U32
 
 # Stores record AppendLatest and KeepLatest under this name.
 LATEST = "latest by event order"
@@ -41,6 +41,21 @@ class MergeRule(ABC):
     def last_seen_s(self, rows: F32, now_s: int) -> U32:
         """Return the event time from which the TTL of each merged row runs."""
         return np.full(len(rows), now_s, np.uint32)
+
+
+class EntryRule(MergeRule):
+    """A merge rule whose updates are short entries instead of whole rows. An update may repeat a feature ID."""
+
+    entry_width: ClassVar[int]
+    is_idempotent = False
+
+    @abstractmethod
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        """Add entry i (float32[n, entry_width]) to rows[places[i]], in order. Both arrays are contiguous."""
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        self.add(rows, np.arange(len(rows)), np.array(updates))
+        return rows
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,10 @@ class RowGradients:
 
 
 class StateUpdate(NamedTuple):
-    """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width]."""
+    """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width].
+
+    For a table with an EntryRule, `rows` holds entries, and `fids` may repeat.
+    """
 
     fids: U64
     rows: F32

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
+from trilith.model.models.recommender import Recommending
 from trilith.ps.alignment import Membership
 from trilith.ps.handle import AligningShard
 from trilith.ps.kernels.counters import TICK_S
@@ -23,6 +24,7 @@ from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.pipeline import PipelinedLearner
+from trilith.worker.recommender_learner import RecommenderLearner
 from trilith.worker.step import Compensation
 
 if TYPE_CHECKING:
@@ -128,6 +130,7 @@ class BatchLoop:
         stages: Stages,
     ) -> None:
         self._model = model
+        self._recommends = isinstance(model, Recommending)
         self._layout = layout
         self._open_stream = open_stream
         self._settings = settings
@@ -191,17 +194,18 @@ class BatchLoop:
         self, client: RoutingClient, own: Assignment, alignment: Alignment | None = None
     ) -> Learner:
         """Return the learner for an assignment. Only one learner may be used at a time."""
-        learner, enrichers = self._learner(client, own), self._settings.enrichers
-        if alignment is not None:
-            learner = AlignedLearner(learner, alignment)
+        inner, enrichers = self._learner(client, own), self._settings.enrichers
+        learner = inner if alignment is None else AlignedLearner(inner, alignment)
+        if isinstance(inner, RecommenderLearner):
+            learner = inner.planning(learner)
         if enrichers or self._settings.learns_once:
             learner = EnrichingLearner(learner, client, self._layout, enrichers)
         return learner
 
     def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
-        if any(one.id_columns for one in self._settings.enrichers):
-            return without_lookups(batches)  # the IDs are not known yet
+        if self._recommends or any(one.id_columns for one in self._settings.enrichers):
+            return without_lookups(batches)  # the IDs are not needed, or not known yet
         return (with_lookups if learner.needs_lookups else flattened)(batches, self._layout)
 
     def _alignment(
@@ -220,13 +224,17 @@ class BatchLoop:
             own.partitions_in_job,
             stage=int(stage is not None and stage[0] == "live"),
             batch_size=settings.batch_size,
-            drift_ticks=None if settings.enrichers else int(drift_s // TICK_S),
+            drift_ticks=None if settings.enrichers or self._recommends else int(drift_s // TICK_S),
             timeout_s=settings.max_wait_s,
         )
         return Alignment(shard, own.generation, membership, self._stages.clock, is_over)
 
     def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
+        if isinstance(model, Recommending):
+            return RecommenderLearner(
+                model, client, own.generation, stages, settings.metrics.ndcg_at
+            )
         compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.things)

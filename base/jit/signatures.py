@@ -16,9 +16,14 @@ _typeof: Any = numba.typeof  # numba does not annotate it
 
 
 def all_kernels() -> dict[str, Any]:
-    """Import all kernels, and return their numba dispatchers by name, such as ps.kernels.pull.pull."""
-    for file in PACKAGE_ROOT.glob("*/kernels/[!_]*.py"):
-        import_module(f"trilith.{file.parents[1].name}.kernels.{file.stem}")
+    """Import all kernels, and return their numba dispatchers by name, such as ps.kernels.pull.pull.
+
+    This does not import those of trilith.torch, which needs PyTorch and which no job uses.
+    """
+    for pattern in ("*/kernels/[!_]*.py", "*/*/kernels/[!_]*.py"):
+        for file in PACKAGE_ROOT.glob(pattern):
+            if (parts := file.relative_to(PACKAGE_ROOT).with_suffix("").parts)[0] != "torch":
+                import_module(".".join(["trilith", *parts]))
     return dict(sorted(KERNELS.items()))
 
 

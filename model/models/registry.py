@@ -13,6 +13,7 @@ from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.fm import FmModel
 from trilith.model.models.logistic import LogisticModel
 from trilith.model.models.pytorch import PyTorchModel
+from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,6 +28,7 @@ _KINDS: Sequence[type[ModelOptions]] = (
     FmModel,
     DeepFmModel,
     DcnModel,
+    RecommenderModel,
     PyTorchModel,
     CountingModel,
 )

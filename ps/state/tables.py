@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.ps.merge_rules import AttachToEmbedding, MergeRule, Overwrite
+from trilith.ps.merge_rules import AttachToEmbedding, EntryRule, MergeRule, Overwrite
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
@@ -58,7 +58,11 @@ class StateTables:
                 due[due] = ~table.contains(fids[due]) | np.isin(fids[due] >> _SLOT_BITS, expiring)
                 fids, rows = fids[due], rows[due]
             if fids.size:
-                if not isinstance(rule, Overwrite):
+                if isinstance(rule, EntryRule):
+                    fids, places = np.unique(fids, return_inverse=True)
+                    entries, rows = np.array(rows), table.pull(fids)
+                    rule.add(rows, places, entries)
+                elif not isinstance(rule, Overwrite):
                     rows = rule.merge(table.pull(fids), rows)
                 no_state = np.empty((fids.size, 0), np.float32)
                 table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 from trilith.base.rpc.undecodable import decoded
 from trilith.model.features.statistics import logged_statistic_columns
 from trilith.serving import predict_pb2 as pb
-from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import (
     BadRequestError,
     ExplainBusyError,
@@ -25,7 +24,7 @@ from trilith.serving.predict.fast_path import FastPathReader, WireRequest
 from trilith.serving.predict.inputs import TYPES
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
-from trilith.serving.recommend.recommender import Recommender
+from trilith.serving.recommend.sourced import SourcedRecommender, recommender_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from prometheus_client import Counter
 
     from trilith.base.clock import Clock
+    from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
@@ -111,11 +111,7 @@ class ModelHandlers:
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explaining = threading.Lock()
         self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
-        self.recommender: Recommender | None = None
-        if (item := predictor.spec.recommended) is not None:
-            self.recommender = Recommender(
-                predictor, recommend or RecommendSettings(item), clock, max_candidates
-            )
+        self.recommender = recommender_of(predictor, recommend, clock, max_candidates)
 
     def open(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
@@ -198,6 +194,7 @@ class ModelHandlers:
 
     def _predict(self, request: WireRequest | pb.PredictRequest, caller: Caller) -> bytes:
         request_id = request.request_id
+        self._check_predicts(request.model)
         self._take_turn(request.model, caller, self.turns)
         try:
             found = self._predict_directly(request)
@@ -264,6 +261,7 @@ class ModelHandlers:
         )
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
+        self._check_predicts(request.model)
         if not self._explanations.acquire(blocking=False):
             raise ExplainBusyError(
                 "too many Explain requests are in flight on this server; try again shortly"
@@ -305,6 +303,13 @@ class ModelHandlers:
             max_candidates=self._rules.max_candidates,
             features=[_feature_message(field) for field in self._rules.fields.values()],
         )
+
+    def _check_predicts(self, requested: str) -> None:
+        if isinstance(self.recommender, SourcedRecommender):
+            self._check_model(requested)
+            raise BadRequestError(
+                f"model {self.name!r} is a recommender, which scores no given candidates; use Recommend"
+            )
 
     def _check_model(self, requested: str) -> None:
         if requested and requested not in (self.name, self.fingerprint):

@@ -1,0 +1,104 @@
+"""The model kind `recommender`. Its sources and ranker are in model.recommender."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+
+from trilith.base.section import Name, Text, bounded, key, section
+from trilith.model.models.counting import Counting
+from trilith.model.models.options import ModelOptions, kind_key
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    from trilith.model.features import FeatureLayout
+    from trilith.model.model import DenseShape, Model
+    from trilith.model.recommender.tables import RecommenderState
+
+
+class Recommending(Counting):
+    """A recommender's sources and ranker. The embedding table only counts the events of each user and item.
+
+    That gives users and items the admission, expiry, capacity and stored names of any other model.
+    """
+
+    def __init__(self, layout: FeatureLayout, options: RecommenderModel) -> None:
+        from trilith.model.recommender.retrieval import Retrieval
+
+        super().__init__(layout)
+        self.options, self.table = options, next(iter(layout.tables))
+        self.retrieval = Retrieval(options.state(layout))
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        from trilith.model.recommender.ranker import RANKER
+
+        return {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)}
+
+
+@section
+class RecommenderModel(ModelOptions):
+    """Top-k recommendations from positive events alone, such as views or purchases. The job needs no label.
+
+    Candidates come from co-occurrence, popularity and the user's own items, and a small network ranks them.
+    """
+
+    is_linear = True
+    predicts = False
+
+    user: Name = key("Categorical feature that identifies the user or the session.", "user")
+    item: Name = key("Categorical feature that identifies the item.", "item")
+    repeats: bool = key(
+        "Whether users come back to an item. If false, items that a user has had are not recommended.",
+        True,
+        default=False,
+    )
+    event: Text | None = key(
+        "Column with the type of each event, for `weights`. If null, all events have the weight 1.",
+        "action",
+        default=None,
+    )
+    weights: dict[str, Annotated[float, bounded(ge=0, le=100)]] | None = key(
+        "Weight of each type of event. A type of weight 0 only updates the item's attributes, and "
+        "records of other types are quarantined. Leave it null if there is no `event`.",
+        {"view": 1, "cart": 3, "purchase": 5},
+        min_length=1,
+        max_length=200,
+        default=None,
+    )
+    neighbors: int = key(
+        "Entries in each of an item's two co-occurrence lists. An entry takes 12 bytes.",
+        32,
+        ge=8,
+        le=1_024,
+        default=128,
+    )
+    history: int = key(
+        "Number of latest distinct items to keep for each user. An item takes 12 bytes.",
+        20,
+        ge=2,
+        le=1_000,
+        default=50,
+    )
+    seed: int = 0
+    kind: Literal["recommender"] = kind_key()
+
+    def in_job(self, folder: Path, seed: int) -> Self:
+        del folder
+        return replace(self, seed=seed)
+
+    def identity(self) -> dict[str, Any]:
+        return {"kind": self.kind, "user": self.user, "item": self.item}
+
+    def state(self, layout: FeatureLayout) -> RecommenderState:
+        """Return the description of the model's state tables."""
+        from trilith.model.recommender.tables import RecommenderState
+
+        slots = {field.name: field.slot for field in layout.fields}
+        sizes = self.neighbors, self.history
+        return RecommenderState(slots[self.user], slots[self.item], self.repeats, *sizes)
+
+    def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+        del heads
+        return Recommending(layout, self)

@@ -1,0 +1,132 @@
+"""The candidates of some requests, and the interface of the sources that propose and describe them."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+import numpy as np
+
+from trilith.model.recommender.kernels.candidates import add_candidates
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I64
+    from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.tables import RecommenderState
+    from trilith.ps.messages import StateUpdate
+
+
+class Events(NamedTuple):
+    """A batch as the sources see it. Its labels are the events' weights, and 0 marks a catalog update.
+
+    distinct, places: The identities of its items, and each example's index among them.
+    counts: The rows of those items in the @items table, with the batch counted.
+    """
+
+    batch: Batch
+    distinct: I64
+    places: I64
+    counts: F64
+
+
+class Pool:
+    """The distinct candidates that the sources have proposed so far for r requests.
+
+    items: Identities, int64[r, most]. counts: How many of them each request has.
+    """
+
+    def __init__(self, requests: int, most: int, excluded: I64) -> None:
+        """Create an empty pool that never takes the `excluded` items (int64[r, e], or -1)."""
+        size = 1 << (2 * (most + excluded.shape[1])).bit_length()
+        self.keys = np.zeros(requests * size, np.int64)
+        self.numbers = np.empty(requests * size, np.int32)
+        self.items, self.counts = np.empty((requests, most), np.int64), np.zeros(requests, np.int64)
+        self.add(excluded, -1)
+
+    def add(self, offered: I64, limit: int) -> I64:
+        """Add the first `limit` of each request's offered items (int64[r, k], or -1) that are not excluded.
+
+        Returns the number that each offered item has in the pool, or -1.
+        """
+        found = np.empty(offered.shape, np.int64)
+        flat, items = np.array(offered, np.int64).reshape(-1), self.items.reshape(-1)
+        add_candidates(self.keys, self.numbers, items, self.counts, flat, limit, found.reshape(-1))
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """The n final candidates of r requests, ordered by request.
+
+    items: Their identities. requests: The request of each. cells: Its index in the flattened pool.
+    offsets: Where each request's candidates begin, int64[r + 1].
+    distinct, places: The distinct identities, and each candidate's index among them.
+    counts: The distinct items' rows of the @items table. totals: The row of all items.
+    """
+
+    items: I64
+    requests: I64
+    cells: I64
+    offsets: I64
+    distinct: I64
+    places: I64
+    counts: F64
+    totals: F64
+
+
+class Input(NamedTuple):
+    """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative."""
+
+    name: str
+    floor: float
+    middle: float
+    scale: float
+
+
+class Support(NamedTuple):
+    """How strongly a source speaks for each candidate. The strongest source gives a candidate's reason.
+
+    strength: float32[n], roughly the probability that the candidate is next.
+    causes: The identity of the item that led to each candidate, if the reason names one.
+    """
+
+    strength: F32
+    causes: I64 | None = None
+
+
+class CandidateSource(ABC):
+    """A source of candidates and of ranker inputs. List a new subclass in model.recommender.sources.SOURCES.
+
+    inputs: What the source tells the ranker about every candidate, whichever source proposed it.
+    reason: The reason for an item that this source supports most. {} stands for the item that led to it.
+    relates_items: Whether the source finds items that are like the user's, as `similar` needs.
+    """
+
+    inputs: ClassVar[tuple[Input, ...]]
+    reason: ClassVar[str]
+    relates_items: ClassVar[bool] = False
+
+    def __init__(self, state: RecommenderState) -> None:
+        self.state = state
+
+    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+        """Return the entries that a batch of events adds to the rows that only this source reads."""
+        del events, pull
+        return {}
+
+    @abstractmethod
+    def most(self, requests: Requests, k: int) -> int:
+        """Return the most candidates that propose() adds to a request for the top k."""
+
+    @abstractmethod
+    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Any:
+        """Add candidates to the pool. The result is passed to describe()."""
+
+    @abstractmethod
+    def describe(self, requests: Requests, listed: Listed, proposed: Any, out: F32) -> Support:
+        """Write the values of `inputs` for all candidates to `out`, float32[len(inputs), n]."""

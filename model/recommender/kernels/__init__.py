@@ -1,0 +1,1 @@
+"""Kernels for the state and the candidates of a recommender."""

@@ -1,0 +1,167 @@
+"""Kernels that merge entries into the rows of a recommender's state tables.
+
+model.recommender.tables describes the layouts. Rows are flat, and entry i goes to row places[i].
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from trilith.base.arrays import F32, F64, I64, U32, Int
+from trilith.base.jit.decorators import inlined, kernel
+from trilith.ps.kernels.intrinsics import load, store
+
+# A list of neighbors: the sum of all weights, the current value of a weight of 1, and the number of entries. Then
+# come the entries' weights, and the low and the high words of their identities.
+LIST_TOTAL, LIST_UNIT, LIST_USED, LIST_HEAD = range(4)
+# The weight after which a list's earlier entries have faded to 1 / e.
+_MEMORY = np.float32(1_000)
+_LARGEST_UNIT = np.float32(1e3)
+_ONE = np.float32(1)
+
+# A history: the number of events and of entries, then three words for each distinct item, newest first. They hold
+# the time in seconds, the identity's low word, and its high bits with a count and a code for the weight.
+HISTORY_EVENTS, HISTORY_USED, HISTORY_HEAD = range(3)
+ENTRY = 3
+COUNT_SHIFT, WEIGHT_SHIFT, HIGH_BITS, BYTE = 16, 24, 0xFFFF, 0xFF
+
+# An item's counts: its first event's time plus 1, its latest event's time, and one count for each half-life.
+FIRST, LATEST, COUNTS = range(3)
+
+
+@kernel
+def add_neighbors(
+    words: U32, floats: F32, width: Int, places: I64, entries: U32, weights: F32
+) -> None:
+    """Add weights to lists. A full list replaces its lightest entry. `floats` is a view of `words`.
+
+    entries: uint32[n * 3], the low and the high word of an identity, and a word that `weights` views.
+    """
+    size = (width - LIST_HEAD) // ENTRY
+    for i in range(places.shape[0]):
+        at = load(places, i) * width
+        own, low, high = at + LIST_HEAD, load(entries, 3 * i), load(entries, 3 * i + 1)
+        used, found = np.int64(load(words, at + LIST_USED)), np.int64(-1)
+        for j in range(used):
+            if load(words, own + size + j) == low and load(words, own + 2 * size + j) == high:
+                found = np.int64(j)
+                break
+        if found < 0:
+            found = used
+            if used < size:
+                store(words, at + LIST_USED, np.uint32(used + 1))
+            else:
+                # Positive floats are ordered like their bits, and a minimum of integers is vectorized.
+                least = np.int64(1) << 62
+                for j in range(size):
+                    least = min(least, np.int64(load(words, own + j)) << 16 | j)
+                found = least & 0xFFFF
+            store(floats, own + found, np.float32(0))
+            store(words, own + size + found, low)
+            store(words, own + 2 * size + found, high)
+        weight, unit = load(weights, 3 * i + 2), max(load(floats, at + LIST_UNIT), _ONE)
+        store(floats, own + found, load(floats, own + found) + weight * unit)
+        store(floats, at + LIST_TOTAL, load(floats, at + LIST_TOTAL) + weight * unit)
+        # Later weights count for more, which is cheaper than fading all earlier ones.
+        unit *= _ONE + weight / _MEMORY
+        if unit > _LARGEST_UNIT:
+            for j in range(np.int64(load(words, at + LIST_USED))):
+                store(floats, own + j, max(load(floats, own + j) / unit, np.float32(1e-20)))
+            store(floats, at + LIST_TOTAL, load(floats, at + LIST_TOTAL) / unit)
+            unit = _ONE
+        store(floats, at + LIST_UNIT, unit)
+
+
+@inlined
+def identity_at(words: U32, at: Int) -> Int:
+    """Return the identity of the history entry that starts at words[at]."""
+    return (np.int64(load(words, at + 2)) & HIGH_BITS) << 32 | np.int64(load(words, at + 1))
+
+
+@inlined
+def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None:
+    """Insert the entry that starts at entries[entry] into a history, by its time and ahead of equal times.
+
+    An item that is already there keeps one entry, with the later time, the larger weight and both counts.
+    """
+    size, first = (width - HISTORY_HEAD) // ENTRY, at + HISTORY_HEAD
+    used, item = np.int64(load(words, at + HISTORY_USED)), identity_at(entries, entry)
+    time_s, rest = load(entries, entry), np.int64(load(entries, entry + 2))
+    count, code = rest >> COUNT_SHIFT & BYTE, rest >> WEIGHT_SHIFT
+    store(words, at + HISTORY_EVENTS, np.uint32(load(words, at + HISTORY_EVENTS) + count))
+    freed = used
+    for j in range(used):
+        if identity_at(words, first + ENTRY * j) == item:
+            before = np.int64(load(words, first + ENTRY * j + 2))
+            count = min(count + (before >> COUNT_SHIFT & BYTE), np.int64(BYTE))
+            code = max(code, before >> WEIGHT_SHIFT)
+            time_s = max(time_s, load(words, first + ENTRY * j))
+            freed = np.int64(j)
+            break
+    place = np.int64(0)
+    while place < freed and load(words, first + ENTRY * place) > time_s:
+        place += 1
+    if place == size:
+        return
+    if freed == used and used < size:
+        store(words, at + HISTORY_USED, np.uint32(used + 1))
+    for j in range(first + ENTRY * min(freed, size - 1) - 1, first + ENTRY * place - 1, -1):
+        store(words, j + ENTRY, load(words, j))
+    store(words, first + ENTRY * place, time_s)
+    store(words, first + ENTRY * place + 1, np.uint32(item & 0xFFFFFFFF))
+    packed = item >> 32 | count << COUNT_SHIFT | code << WEIGHT_SHIFT
+    store(words, first + ENTRY * place + 2, np.uint32(packed))
+
+
+@kernel
+def add_history_entries(words: U32, width: Int, places: I64, entries: U32) -> None:
+    """Insert entries (uint32[n * 3]) into histories."""
+    for i in range(places.shape[0]):
+        add_entry(words, load(places, i) * width, width, entries, ENTRY * i)
+
+
+@kernel
+def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
+    """Add events to decayed counts. entries: float64[n * 2], a time in seconds and a weight.
+
+    The counts are stored as of the latest event. An entry of weight 0 only makes the item known.
+    """
+    width = COUNTS + half_lives_s.shape[0]
+    for i in range(places.shape[0]):
+        at, time_s, weight = load(places, i) * width, load(entries, 2 * i), load(entries, 2 * i + 1)
+        first = load(rows, at + FIRST)
+        store(rows, at + FIRST, min(first, time_s + 1) if first else time_s + 1)
+        if weight == 0:
+            continue
+        since_s = time_s - load(rows, at + LATEST)
+        store(rows, at + LATEST, max(time_s, load(rows, at + LATEST)))
+        for h in range(half_lives_s.shape[0]):
+            left, count = (
+                math.exp2(-abs(since_s) / load(half_lives_s, h)),
+                load(rows, at + COUNTS + h),
+            )
+            store(
+                rows,
+                at + COUNTS + h,
+                count * left + weight if since_s > 0 else count + weight * left,
+            )
+
+
+@kernel
+def keep_best(rows: F64, width: Int, places: I64, entries: F64) -> None:
+    """Keep the items with the highest scores. Rows and entries are pairs of an identity plus 1 and a score."""
+    for i in range(places.shape[0]):
+        at, item, score = load(places, i) * width, load(entries, 2 * i), load(entries, 2 * i + 1)
+        lowest = at
+        for j in range(at, at + width, 2):
+            own = load(rows, j)
+            if own == item or own == 0:
+                lowest = j
+                break
+            if load(rows, j + 1) < load(rows, lowest + 1):
+                lowest = j
+        if load(rows, lowest) == 0 or load(rows, lowest + 1) < score:
+            store(rows, lowest, item)
+            store(rows, lowest + 1, score)

@@ -1,0 +1,112 @@
+"""The ranker: a small network that orders candidates by their sources' inputs, and knows no IDs.
+
+It trains with a softmax over the candidates of a request. A worker takes several AdaGrad steps on its copy of the
+parameters, and pushes their change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.model import DenseShape
+from trilith.ps.optimizers import Sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.recommender.candidates import Input
+
+RANKER = "ranker"
+# The requests of one optimizer step.
+STEP_REQUESTS = 8
+_HIDDEN = 32
+_LEARNING_RATE, _FIRST_SQUARES = np.float32(0.1), 0.1
+# Old gradients fade, so that the ranker keeps adapting.
+_KEPT = np.float32(0.9999)
+
+
+class Ranker:
+    """A linear model plus one hidden layer. Its dense variable has one row for each input and three more.
+
+    A row holds an input's hidden weights and linear weight, and then their sums of squared gradients. The first
+    row is the output layer, and the second the hidden layer's bias.
+    """
+
+    def __init__(self, inputs: Sequence[Input]) -> None:
+        self._names = [one.name for one in inputs]
+        settings = np.array([one[1:] for one in inputs], np.float32)
+        self._floors, self._middles, self._scales = settings.T[:, :, None]
+
+    def dense_shape(self, seed: int) -> DenseShape:
+        initial = np.zeros((2 + len(self._names), 2, _HIDDEN + 1), np.float32)
+        random = np.random.default_rng(seed)
+        initial[:, 0, :_HIDDEN] = random.normal(0, 0.2, (len(initial), _HIDDEN))
+        initial[0, 0] /= 2
+        initial[:, 1] = _FIRST_SQUARES
+        flat = initial.reshape(len(initial), -1)
+        parts = ((("", 2), *((name, 1) for name in self._names)), None)
+        return DenseShape(flat.shape, parts=parts, optimizer=Sgd(learning_rate=1.0), initial=flat)
+
+    def scale(self, x: F32) -> None:
+        """Turn raw inputs into the network's, in place. x: float32[1 + inputs, n], whose first row becomes 1."""
+        raw = x[1:]
+        raw += self._floors
+        np.log2(raw, out=raw)
+        raw -= self._middles
+        raw /= self._scales
+        x[0] = 1
+
+    def scores(self, parameters: F32, x: F32) -> F32:
+        """Return the candidates' scores, given their scaled inputs."""
+        return self._forward(parameters, x)[0]
+
+    def train(self, parameters: F32, x: F32, offsets: I64, targets: I64, weights: F32) -> F32:
+        """Take steps on some requests, in place, and return the scores from before each request's step.
+
+        offsets: Where each request's candidates begin, and the end. weights: The weight of each request.
+        targets: The index of the candidate that each user chose, or -1 if it is no candidate.
+        """
+        scores = np.empty(x.shape[1], np.float32)
+        for first in range(0, len(targets), STEP_REQUESTS):
+            part = slice(first, first + STEP_REQUESTS)
+            bounds = offsets[first : first + STEP_REQUESTS + 1]
+            own = slice(bounds[0], bounds[-1])
+            scores[own], hidden = self._forward(parameters, x[:, own])
+            is_found = targets[part] >= 0
+            if is_found.any():
+                slopes = softmax(scores[own], bounds - bounds[0])
+                slopes[targets[part][is_found] - bounds[0]] -= 1
+                slopes *= np.repeat(weights[part] * is_found, np.diff(bounds))
+                self._step(parameters, x[:, own], hidden, slopes)
+        return scores
+
+    def _forward(self, parameters: F32, x: F32) -> tuple[F32, F32]:
+        both = parameters[1:, : _HIDDEN + 1].T @ x
+        hidden = np.maximum(both[:_HIDDEN], 0, out=both[:_HIDDEN])
+        return parameters[0, :_HIDDEN] @ hidden + both[_HIDDEN], both
+
+    def _step(self, parameters: F32, x: F32, both: F32, slopes: F32) -> None:
+        """Apply one AdaGrad step. `both` is the result of _forward(), and is overwritten."""
+        weights, squares = parameters[:, : _HIDDEN + 1], parameters[:, _HIDDEN + 1 :]
+        gradient = np.zeros_like(weights)
+        gradient[0, :_HIDDEN] = both[:_HIDDEN] @ slopes
+        np.sign(both, out=both)
+        both[_HIDDEN] = 1
+        gradient[1:] = (x * slopes) @ both.T
+        gradient[1:, :_HIDDEN] *= weights[0, :_HIDDEN]
+        # The changes of concurrent workers, or a new input, could otherwise leave a sum at zero or below.
+        squares[:] = np.maximum(squares * _KEPT, _FIRST_SQUARES) + gradient * gradient
+        weights -= _LEARNING_RATE * gradient / np.sqrt(squares)
+
+
+def softmax(scores: F32, offsets: I64) -> F32:
+    """Return each candidate's probability among those of its request."""
+    lengths = np.diff(offsets)
+    begins, lengths = offsets[:-1][lengths > 0], lengths[lengths > 0]
+    shifted = scores - np.repeat(np.maximum.reduceat(scores, begins), lengths)
+    found: F32 = np.exp(np.maximum(shifted, -30))
+    found /= np.repeat(np.add.reduceat(found, begins), lengths)
+    return found

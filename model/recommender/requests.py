@@ -1,0 +1,72 @@
+"""What a recommender knows about the users of some requests, in training and in serving."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
+
+import numpy as np
+
+from trilith.model.recommender.kernels import merges
+from trilith.model.recommender.tables import weights_of
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, I64, U64
+
+
+@dataclass(frozen=True, slots=True)
+class Requests:
+    """The users of r requests, with their latest h distinct items, newest first.
+
+    users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
+    items: Identities, int64[r, h], padded with -1. times_s, counts and weights have the same shape.
+    events: The number of all events of each user, which may have more items than the history holds.
+    """
+
+    users: U64
+    now_s: F64
+    items: I64
+    times_s: I64
+    counts: I64
+    weights: F32
+    events: I64
+
+    @classmethod
+    def of(cls, users: U64, now_s: F64, histories: F32) -> Self:
+        """Decode the users' rows of the @users table."""
+        words = histories.view(np.uint32)
+        used = words[:, merges.HISTORY_USED]
+        # Two columns remain even for short histories, for the pauses between the latest events.
+        most = min(max(int(used.max(initial=0)), 2), (words.shape[1] - 2) // merges.ENTRY)
+        entries = words[:, merges.HISTORY_HEAD :][:, : merges.ENTRY * most].astype(np.int64)
+        times_s, low, rest = (entries[:, at :: merges.ENTRY] for at in range(merges.ENTRY))
+        is_used = np.arange(most) < used[:, None]
+        return cls(
+            users,
+            now_s,
+            np.where(is_used, (rest & merges.HIGH_BITS) << 32 | low, -1),
+            times_s,
+            rest >> merges.COUNT_SHIFT & merges.BYTE,
+            weights_of(rest >> merges.WEIGHT_SHIFT),
+            words[:, merges.HISTORY_EVENTS].astype(np.int64),
+        )
+
+    def __len__(self) -> int:
+        return len(self.users)
+
+    @property
+    def forgotten(self) -> I64:
+        """The number of each user's events whose items have left the history."""
+        found: I64 = self.events - self.counts.sum(axis=1)
+        return found
+
+    def had(self, *, repeats: bool) -> I64:
+        """Return the history's items that are not recommended, with -1 for the others.
+
+        If users repeat items, these are only the latest item and those with the request's own time.
+        """
+        if not repeats:
+            return self.items
+        is_present = self.times_s >= np.floor(self.now_s)[:, None]
+        is_present[:, 0] = True
+        return np.where(is_present, self.items, -1)

@@ -1,0 +1,113 @@
+"""Collect the candidates of requests from all sources, with the ranker's inputs. Training and serving share this."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.fids import IDENTITY_MASK
+from trilith.model.lookup import LookupBuilder
+from trilith.model.recommender.candidates import Listed, Pool
+from trilith.model.recommender.kernels.merges import FIRST
+from trilith.model.recommender.ranker import Ranker
+from trilith.model.recommender.sources import SOURCES
+from trilith.model.recommender.tables import ITEMS, SEEN, doubles
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, Bool
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.candidates import Support
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.tables import RecommenderState
+
+
+class Retrieved(NamedTuple):
+    """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
+
+    is_baseline: Whether the first source proposed a candidate. Its candidates come first, in its own order.
+    """
+
+    listed: Listed
+    x: F32
+    supports: list[Support]
+    is_baseline: Bool
+
+
+class Retrieval:
+    """A recommender's sources and ranker. They hold scratch memory, so this class is not thread-safe."""
+
+    def __init__(self, state: RecommenderState) -> None:
+        self.state = state
+        self.sources = [source(state) for source in SOURCES]
+        inputs = [one for source in self.sources for one in source.inputs]
+        self.ranker = Ranker(inputs)
+        self._bounds = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()
+        self._lookups = LookupBuilder({})
+        self._all = state.named_key("all")
+
+    def events(self, pull: Pull) -> float:
+        """Return the total weight of all events so far."""
+        return float(doubles(pull({ITEMS: self._all})[ITEMS])[0, -1])
+
+    def retrieve(
+        self,
+        requests: Requests,
+        k: int,
+        pull: Pull,
+        *,
+        excluded: I64 | None = None,
+        extra: I64 | None = None,
+        include_had: bool = False,
+    ) -> Retrieved:
+        """Return the candidates for the top k of each request.
+
+        excluded, extra: More items to leave out, and to consider: identities, int64[r, any], or -1.
+        include_had: Whether to keep the items that the users have had.
+        """
+        none = np.empty((len(requests), 0), np.int64)
+        had = none if include_had else requests.had(repeats=self.state.repeats)
+        extra = none if extra is None else extra
+        most = extra.shape[1] + sum(source.most(requests, k) for source in self.sources)
+        pool = Pool(len(requests), most, np.hstack([had, none if excluded is None else excluded]))
+        proposed = [self.sources[0].propose(requests, k, pool, pull)]
+        of_baseline = pool.counts.copy()
+        if extra.size:
+            pool.add(extra, extra.shape[1])
+        proposed += [source.propose(requests, k, pool, pull) for source in self.sources[1:]]
+        listed = self._listed(requests, pool, pull, include_had=include_had)
+        x = np.empty((self._bounds[-1], len(listed.items)), np.float32)
+        supports = [
+            source.describe(requests, listed, own, x[begin:end])
+            for source, own, begin, end in zip(
+                self.sources, proposed, self._bounds, self._bounds[1:], strict=False
+            )
+        ]
+        self.ranker.scale(x)
+        is_baseline = listed.cells - listed.requests * most < of_baseline[listed.requests]
+        return Retrieved(listed, x, supports, is_baseline)
+
+    def _listed(self, requests: Requests, pool: Pool, pull: Pull, *, include_had: bool) -> Listed:
+        """Flatten the pool, without the items that have expired or that the users had before their histories."""
+        most = pool.items.shape[1]
+        cells = np.flatnonzero(np.arange(most) < pool.counts[:, None])
+        items, owners = (
+            pool.items.reshape(-1)[cells],
+            np.repeat(np.arange(len(requests)), pool.counts),
+        )
+        fids, places = self._lookups.unique(self.state.item_fids(items))
+        wanted = {ITEMS: np.append(fids, self._all)}
+        doubtful = cells[:0]
+        if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
+            doubtful = np.flatnonzero(has_more[owners])
+            wanted[SEEN] = self.state.seen_keys(requests.users[owners[doubtful]], items[doubtful])
+        pulled = pull(wanted)
+        counts = doubles(pulled[ITEMS])
+        is_kept = (counts[:, FIRST] > 0)[places]
+        if len(doubtful):
+            is_kept[doubtful] &= pulled[SEEN][:, 0] == 0
+        if not is_kept.all():
+            items, owners, cells, places = (one[is_kept] for one in (items, owners, cells, places))
+        offsets = np.searchsorted(owners, np.arange(len(requests) + 1))
+        distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
+        return Listed(items, owners, cells, offsets, distinct, places, counts[:-1], counts[-1])

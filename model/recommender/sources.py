@@ -1,0 +1,216 @@
+"""The candidate sources: popular items, the user's own items, and items that co-occur with the user's."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.recommender.candidates import CandidateSource, Input, Support
+from trilith.model.recommender.kernels.candidates import (
+    LARGEST,
+    SUMS,
+    VOTES,
+    add_neighbor_candidates,
+)
+from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST, LIST_TOTAL, LIST_UNIT
+from trilith.model.recommender.tables import (
+    BEST,
+    BEST_ITEMS,
+    HALF_LIVES_S,
+    ITEMS,
+    NEIGHBORS,
+    doubles,
+    entries_of,
+)
+from trilith.ps.merge_rules import words_of
+from trilith.ps.messages import StateUpdate
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I32, I64, U64
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.candidates import Events, Listed, Pool
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.tables import RecommenderState
+
+_HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
+# The pause before a user's first event.
+_LONG_S = 1e8
+
+
+def shares_of(counts: F64, totals: F64) -> F64:
+    """Return each item's share of all events, for each half-life. Few events give small shares."""
+    age_s = np.maximum(totals[LATEST] - counts[:, LATEST, None], 0)
+    decayed = counts[:, COUNTS:] * np.exp2(-age_s / HALF_LIVES_S)
+    shares: F64 = (decayed + 0.02) / (totals[COUNTS:] + 10)
+    return shares
+
+
+class Popular(CandidateSource):
+    """The items with the largest shares of recent events, summed over half-lives from 10 minutes to forever."""
+
+    inputs = (
+        *(Input(f"share {name}", 1e-6, -10, 3) for name in _HALF_LIVES),
+        Input("age", 60, 18, 4),
+        Input("time since the last event", 1, 13, 4),
+    )
+    reason = "popular"
+    _LIMIT = 50
+
+    def __init__(self, state: RecommenderState) -> None:
+        super().__init__(state)
+        self._keys: U64 = np.concatenate([state.named_key(f"popular {n}") for n in _HALF_LIVES])
+        self._all = state.named_key("all")
+
+    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+        # The logarithm of a decayed count plus its time in half-lives keeps its order until the next event.
+        counts = events.counts
+        scores = np.log2(counts[:, COUNTS:] + 1e-9) + counts[:, LATEST, None] / HALF_LIVES_S
+        best = doubles(pull({BEST: self._keys})[BEST])
+        lowest = np.where(best[:, -2] > 0, best[:, 1::2].min(axis=1), -np.inf)
+        items, lists = np.nonzero(scores > lowest)
+        entries = entries_of(events.distinct[items] + 1, scores[items, lists])
+        return {BEST: StateUpdate(self._keys[lists], entries)}
+
+    def most(self, requests: Requests, k: int) -> int:
+        return min(max(self._LIMIT, 2 * k) + int(requests.forgotten.max()), 5 * BEST_ITEMS)
+
+    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> None:
+        items = np.unique(doubles(pull({BEST: self._keys})[BEST])[:, ::2]).astype(np.int64) - 1
+        items = items[items >= 0]
+        rows = doubles(pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS])
+        shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=1), 0)
+        best = items[np.argsort(-shares, kind="stable")]
+        pool.add(np.broadcast_to(best, (len(requests), len(best))), self.most(requests, k))
+
+    def describe(self, requests: Requests, listed: Listed, proposed: None, out: F32) -> Support:
+        del proposed
+        counts, now_s = listed.counts, requests.now_s[listed.requests]
+        shares = shares_of(counts, listed.totals).T.astype(np.float32, order="C")
+        np.take(shares, listed.places, axis=1, out=out[:-2], mode="clip")
+        first_s = counts[:, FIRST] - 1
+        out[-2] = np.maximum(now_s - first_s[listed.places], 0)
+        out[-1] = np.maximum(now_s - np.maximum(counts[:, LATEST], first_s)[listed.places], 0)
+        return Support(shares.mean(axis=0)[listed.places])
+
+
+class OwnItems(CandidateSource):
+    """The items in the user's history, if users repeat items. The inputs also describe the history itself."""
+
+    inputs = (
+        Input("own count", 1, 0, 1),
+        Input("own nearness", 1 / 256, -8, 3),
+        Input("own freshness", 2.0**-26, -26, 8),
+        Input("own weight", 1, 0, 1),
+        Input("pause", 1, 8, 6),
+        Input("pause before", 1, 8, 6),
+        Input("events", 1, 4, 2),
+    )
+    reason = "seen before"
+
+    def most(self, requests: Requests, k: int) -> int:
+        del k
+        return requests.items.shape[1] if self.state.repeats else 0
+
+    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> F32 | None:
+        del pull
+        if not self.state.repeats:
+            return None
+        numbers = pool.add(requests.items, self.most(requests, k))
+        own, at = np.nonzero(numbers >= 0)
+        since_s = np.maximum(requests.now_s[own] - requests.times_s[own, at], 0)
+        values = np.zeros((4, *pool.items.shape), np.float32)
+        found = requests.counts[own, at], 1 / (1 + at), 1 / (1 + since_s), requests.weights[own, at]
+        values[:, own, numbers[own, at]] = found
+        return values.reshape(4, -1)
+
+    def describe(
+        self, requests: Requests, listed: Listed, proposed: F32 | None, out: F32
+    ) -> Support:
+        out[:4] = 0 if proposed is None else proposed[:, listed.cells]
+        times_s = np.column_stack([requests.now_s, requests.times_s[:, :2]])
+        pauses_s = np.where(requests.items[:, :2] < 0, _LONG_S, np.maximum(-np.diff(times_s), 0))
+        of_users = np.vstack([pauses_s.T, np.minimum(requests.events, 200)]).astype(np.float32)
+        out[4:] = np.repeat(of_users, np.diff(listed.offsets), axis=1)
+        return Support(out[1].copy())
+
+
+class Neighbors(CandidateSource):
+    """The items that other users had shortly after or before the user's latest items.
+
+    It describes only the candidates that are in the pool when it proposes, so it must be the last source.
+    """
+
+    inputs = (
+        *(
+            Input(f"{side} {which}", 3e-4, -9, 2.5)
+            for side in ("after", "before")
+            for which in ("the last item", "recent items", "all items")
+        ),
+        Input("lists", 1, 1, 1),
+        Input("evidence of the last item", 1, 4, 3),
+    )
+    reason = "after {}"
+    relates_items = True
+    _LATEST_ITEMS, _LIMIT = 20, 200
+
+    def __init__(self, state: RecommenderState) -> None:
+        super().__init__(state)
+        most = 2 * self._LATEST_ITEMS * state.neighbors
+        size = 1 << (2 * most).bit_length()
+        self._scratch: tuple[I64, I32, I64, F32, I32, F32] = (
+            *(np.zeros(size, np.int64), np.empty(size, np.int32), np.empty(most, np.int64)),
+            *(np.empty(most * SUMS, np.float32), np.empty(most, np.int32)),
+            np.empty(most, np.float32),
+        )
+
+    def most(self, requests: Requests, k: int) -> int:
+        return int(self._limits(requests, k).max())
+
+    def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> tuple[F32, I32, F32]:
+        latest = requests.items[:, : self._LATEST_ITEMS]
+        items, numbers = np.unique(latest, return_inverse=True)
+        lists = np.add.outer(2 * np.maximum(items, 0), (0, 1)).reshape(-1)
+        rows = pull({NEIGHBORS: self.state.list_keys(lists)})[NEIGHBORS]
+        places = 2 * numbers.reshape(*latest.shape, 1) + (0, 1)
+        places[latest < 0] = -1
+        sums = np.zeros((pool.items.size, SUMS), np.float32)
+        causes = np.zeros(pool.items.size, np.int32)
+        add_neighbor_candidates(
+            pool.keys,
+            pool.numbers,
+            pool.items.reshape(-1),
+            pool.counts,
+            words_of(rows),
+            rows.reshape(-1),
+            rows.shape[1],
+            places.reshape(-1),
+            requests.weights[:, : self._LATEST_ITEMS].flatten(),
+            self._limits(requests, k),
+            *self._scratch,
+            sums.reshape(-1),
+            causes,
+        )
+        newest: F32 = rows[places[:, 0, 0], :2]
+        newest[latest[:, 0] < 0] = 0
+        return sums, causes, newest[:, LIST_TOTAL] / newest[:, LIST_UNIT].clip(min=1)
+
+    def describe(
+        self, requests: Requests, listed: Listed, proposed: tuple[F32, I32, F32], out: F32
+    ) -> Support:
+        sums, causes, evidence = proposed
+        own = sums.take(listed.cells, axis=0)
+        out[:-1] = own[:, : VOTES + 1].T
+        out[-1] = evidence[listed.requests]
+        return Support(4 * own[:, LARGEST], requests.items[listed.requests, causes[listed.cells]])
+
+    def _limits(self, requests: Requests, k: int) -> I64:
+        """Return each request's number of candidates. It grows if some may prove to be items that the user had."""
+        spare = 0 if self.state.repeats else np.minimum(requests.forgotten, 2 * self._LIMIT)
+        return (np.full(len(requests), max(self._LIMIT, 2 * k)) + spare).astype(np.int64)
+
+
+# In the order in which they propose. The first is the baseline of the metrics.
+SOURCES: tuple[type[CandidateSource], ...] = (Popular, OwnItems, Neighbors)

@@ -1,0 +1,177 @@
+"""A recommender's state tables, with their keys, row layouts and merge rules.
+
+@users       a user's latest distinct items
+@seen        one row for each pair of a user and an item, if users do not repeat items
+@neighbors   two lists for an item: the items that users had after it, and before it
+@items       an item's decayed counts, and one row with the counts of all items
+@best        short lists of the items with the highest scores, such as the most popular ones
+
+Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
+layouts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK
+from trilith.model.recommender.kernels import merges
+from trilith.ps.merge_rules import EntryRule, Overwrite, words_of
+from trilith.ps.state.tables import state_table
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.ps.table.spec import TableSpec
+
+USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
+_DAY_S = 86_400.0
+HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
+BEST_ITEMS = 128
+# Wide rows would otherwise reserve hundreds of gigabytes of address space.
+_MOST_WORDS = 1 << 34
+# History entries store a weight as a byte: 128, plus 8 for each doubling.
+_UNIT_CODE, _CODES_PER_DOUBLING = 128, 8
+
+
+@dataclass(frozen=True)
+class AddNeighbors(EntryRule):
+    """Adds weights to the entries of a list that fades with its own updates. A full list drops its lightest."""
+
+    name, entry_width = "add neighbors", 3
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        flat, width = entries.reshape(-1), rows.shape[1]
+        merges.add_neighbors(
+            words_of(rows), rows.reshape(-1), width, places, words_of(entries), flat
+        )
+
+
+@dataclass(frozen=True)
+class AddToHistory(EntryRule):
+    """Keeps a user's latest distinct items, each with its latest time, its count and its largest weight."""
+
+    name, entry_width = "add to history", merges.ENTRY
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        merges.add_history_entries(words_of(rows), rows.shape[1], places, words_of(entries))
+
+
+@dataclass(frozen=True)
+class AddDecayed(EntryRule):
+    """Adds events to counts that decay with each of HALF_LIVES_S."""
+
+    name, entry_width = "add decayed counts", 4
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        merges.add_counts(
+            doubles(rows).reshape(-1), HALF_LIVES_S, places, doubles(entries).reshape(-1)
+        )
+
+
+@dataclass(frozen=True)
+class KeepBest(EntryRule):
+    """Keeps the items with the highest scores, and each item's highest score."""
+
+    name, entry_width = "keep best", 4
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        flat, width = doubles(rows).reshape(-1), rows.shape[1] // 2
+        merges.keep_best(flat, width, places, doubles(entries).reshape(-1))
+
+
+@dataclass(frozen=True, slots=True)
+class RecommenderState:
+    """The slots and sizes of a recommender's state, which determine its keys and tables.
+
+    neighbors, history: The entries of a list of neighbors, and of a user's history.
+    """
+
+    user_slot: int
+    item_slot: int
+    repeats: bool
+    neighbors: int
+    history: int
+
+    @property
+    def history_width(self) -> int:
+        return merges.HISTORY_HEAD + merges.ENTRY * self.history
+
+    def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+        """Return the state tables. Rows expire with the TTL of their user or item, given by slot."""
+        users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
+        tables = [
+            state_table(USERS, self.history_width, AddToHistory(), users),
+            *([] if self.repeats else [state_table(SEEN, 1, Overwrite(), users)]),
+            state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
+            state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
+            state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
+        ]
+        return [
+            replace(one, capacity_rows=min(_MOST_WORDS // one.width, (1 << 31) - 1))
+            for one in tables
+        ]
+
+    def item_fids(self, identities: I64) -> U64:
+        return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)
+
+    def list_keys(self, lists: I64) -> U64:
+        """Return the keys of lists, each given as twice its item's identity, plus 1 for the "before" list."""
+        return self.item_fids(lists >> 1 ^ (lists & 1) * _BEFORE_SALT)
+
+    def named_key(self, name: str) -> U64:
+        """Return the key of a row that belongs to no item, such as the counts of all items, as uint64[1]."""
+        return self.item_fids(np.array([xxh3_64_intdigest(f"\0{name}".encode()) & IDENTITY_MASK]))
+
+    def seen_keys(self, users: U64, items: I64) -> U64:
+        """Return the keys of pairs of a user's feature ID and an item's identity."""
+        mixed = users * _ODD[0]
+        mixed = (mixed ^ mixed >> np.uint64(29)) * _ODD[1] + items.astype(np.uint64) * _ODD[2]
+        mixed = (mixed ^ mixed >> np.uint64(32)) * _ODD[0]
+        identities: U64 = mixed >> np.uint64(64 - IDENTITY_BITS)
+        return identities | np.uint64(self.user_slot << IDENTITY_BITS)
+
+
+_BEFORE_SALT = 0x9E37_79B9_7F4B
+_ODD = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
+
+
+def doubles(rows: F32) -> F64:
+    """Return a view of contiguous rows as float64."""
+    return rows.view(np.float64)
+
+
+def entries_of(first: I64 | F64, second: F64 | F32) -> F32:
+    """Return entries for AddDecayed (times and weights) or KeepBest (identities plus 1, and scores)."""
+    entries = np.empty((len(first), 2))
+    entries[:, 0], entries[:, 1] = first, second
+    return entries.view(np.float32)
+
+
+def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
+    """Return entries for AddToHistory, each for one event."""
+    codes = np.clip(np.rint(np.log2(weights) * _CODES_PER_DOUBLING) + _UNIT_CODE, 0, merges.BYTE)
+    entries = np.empty((len(items), merges.ENTRY), np.uint32)
+    entries[:, 0], entries[:, 1] = times_s, items & 0xFFFF_FFFF
+    rest = items >> 32 | 1 << merges.COUNT_SHIFT
+    entries[:, 2] = rest | codes.astype(np.int64) << merges.WEIGHT_SHIFT
+    return entries.view(np.float32)
+
+
+def joined_histories(rows: F32) -> F32:
+    """Merge rows of the @users table into the first, and return it as float32[1, width]."""
+    for other in rows[1:]:
+        used = int(other.view(np.uint32)[merges.HISTORY_USED])
+        entries = other[merges.HISTORY_HEAD :].reshape(-1, merges.ENTRY)[:used][::-1]
+        AddToHistory().add(rows, np.zeros(used, np.int64), entries.copy())
+    return rows[:1]
+
+
+def weights_of(codes: I64) -> F32:
+    """Return the weights that history entries store as these codes."""
+    return np.exp2((codes - _UNIT_CODE).astype(np.float32) / _CODES_PER_DOUBLING)

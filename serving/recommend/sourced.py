@@ -1,0 +1,191 @@
+"""Top-k recommendations of the model kind `recommender`, from its candidate sources and its ranker."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
+from trilith.model.models.recommender import Recommending
+from trilith.model.recommender.kernels.merges import HISTORY_HEAD
+from trilith.model.recommender.ranker import RANKER, softmax
+from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.tables import (
+    ITEMS,
+    USERS,
+    AddToHistory,
+    history_entries,
+    joined_histories,
+)
+from trilith.ps.state.names import decoded_names
+from trilith.serving.config import RecommendSettings
+from trilith.serving.errors import BadRequestError
+from trilith.serving.prediction import Prediction
+from trilith.serving.recommend.filters import values_of
+from trilith.serving.recommend.keeper import read_rows
+from trilith.serving.recommend.messages import TopItems
+from trilith.serving.recommend.recommender import DEFAULT_K, Recommender
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.clock import Clock
+    from trilith.model.recommender.retrieval import Retrieved
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.predict.query import Query
+
+_US = 1_000_000
+# A model whose newest event is older than this is taken to hold a past log, and answers as of that event.
+_PAST_US = 86_400 * _US
+
+
+def recommender_of(
+    predictor: Predictor, settings: RecommendSettings | None, clock: Clock, most: int
+) -> Recommender | SourcedRecommender | None:
+    """Return what answers a model's Recommend requests, or None if its job does not recommend."""
+    if (item := predictor.spec.recommended) is None:
+        return None
+    if isinstance(model := predictor.make_model(), Recommending):
+        return SourcedRecommender(predictor, model, clock, most)
+    return Recommender(predictor, settings or RecommendSettings(item), clock, most)
+
+
+class SourcedRecommender:
+    """A thread-safe recommender that reads only the rows of a request's candidates, and needs no catalog."""
+
+    def __init__(self, predictor: Predictor, model: Recommending, clock: Clock, most: int) -> None:
+        """Create the recommender, which uses `model` exclusively. `most` limits k and the lists of a request."""
+        self._predictor, self._clock, self._most = predictor, clock, most
+        self._retrieval, self._table = model.retrieval, model.table
+        features = {one.name: one for one in predictor.spec.with_fids}
+        self._user, self._item = features[model.options.user], features[model.options.item]
+        self._lock = threading.Lock()
+
+    def start(self) -> None:
+        """Do nothing, because there is no background work."""
+
+    def close(self) -> None:
+        """Do nothing, because there is no background work."""
+
+    def wait_loaded(self, timeout_s: float) -> None:
+        """Do nothing, because a ready replica has all that a request needs."""
+
+    def warm_up_model(self) -> None:
+        """Call each kernel once, so that no request waits for compilation."""
+        with self._lock:
+            requests = self._requests(np.zeros(1, np.uint64), self._identities(["0"]), 0.0)
+            self._retrieval.retrieve(requests, DEFAULT_K, self._predictor.pull)
+
+    def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
+        """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
+        k = request.k or min(DEFAULT_K, self._most)
+        for name, size in (("k", k), ("the length of exclude", len(request.exclude))):
+            if size > self._most:
+                raise BadRequestError(
+                    f"{name} is {size}, but this server's limit is {self._most} (serve.max_candidates)"
+                )
+        weights = self._predictor.weights.read({})
+        now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
+        if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
+            now_us = newest_us
+        users = self._predictor.batch_of(context).columns[self._user.name].fids
+        if request.guest:
+            guest = values_of(self._user, [request.guest], self._predictor.spec).astype(np.uint64)
+            users = np.append(users, guest | slot_prefix(self._user.name, self._user.slot))
+        similar_to, session = map(self._identities, (request.similar_to, request.session))
+        if len(similar_to):
+            requests = self._requests(users[:0], similar_to, now_us / _US)
+        else:
+            requests = self._requests(users, session, now_us / _US)
+        # A session may be longer than a history.
+        had = session[:0] if request.include_had or self._retrieval.state.repeats else session
+        excluded = np.concatenate([self._identities(request.exclude), similar_to, had])[None]
+        with self._lock:
+            found = self._retrieval.retrieve(
+                requests,
+                k,
+                self._predictor.pull,
+                excluded=excluded,
+                include_had=request.include_had,
+            )
+        scores = self._retrieval.ranker.scores(weights.dense[RANKER], found.x)
+        probabilities = softmax(scores, found.listed.offsets)
+        order = self._by_similarity(found, scores) if len(similar_to) else np.argsort(-scores)
+        best, names = self._named(found.listed.items, order, k)
+        prediction = Prediction(
+            probabilities[best],
+            weights.version,
+            weights.version.staleness_s(self._clock.now_us()),
+            {},
+            model=self._predictor.name,
+        )
+        reasons = self._reasons(found, best, is_similar=bool(len(similar_to)))
+        shown = pa.RecordBatch.from_pydict({self._item.columns[0]: pa.array(names, pa.string())})
+        among = sum(map(len, self._predictor.replica.readers(ITEMS))) - 1
+        return TopItems(
+            names, replace(context, candidates=shown), prediction, max(among, 0), reasons
+        )
+
+    def _requests(self, users: U64, session: I64, now_s: float) -> Requests:
+        """Return a request whose history joins those of `users`, followed by the items of the session."""
+        users = users[~is_anonymous(users)]
+        history = np.zeros((1, self._retrieval.state.history_width), np.float32)
+        if len(users):
+            stored = self._predictor.pull({USERS: users})[USERS]
+            history = joined_histories(stored)
+        if len(session):
+            # The times of a session's items are not known, so they are taken to be a minute apart.
+            times_s = int(now_s) - 60 * np.arange(len(session), 0, -1)
+            times_s = np.maximum(times_s, int(history.view(np.uint32)[0, HISTORY_HEAD]))
+            entries = history_entries(session, times_s, np.ones(len(session), np.float32))
+            AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
+        return Requests.of(np.append(users, np.uint64(0))[:1], np.array([now_s]), history)
+
+    def _by_similarity(self, found: Retrieved, scores: F32) -> I64:
+        """Order candidates by their relatedness over the root of their popularity, as in a cosine similarity."""
+        pairs = zip(self._retrieval.sources, found.supports, strict=True)
+        related = sum(support.strength for source, support in pairs if source.relates_items)
+        return np.lexsort((-scores, -related / np.sqrt(found.supports[0].strength)))
+
+    def _named(self, items: I64, order: I64, k: int) -> tuple[I64, list[str]]:
+        """Return the first k of the ordered candidates whose names are stored, and those names."""
+        count = k
+        while True:
+            names, whole = self._names(items[order[:count]])
+            there = np.flatnonzero(whole)[:k]
+            if len(there) == k or count >= len(order):
+                return order[there], [names[at] for at in there.tolist()]
+            count *= 4
+
+    def _reasons(self, found: Retrieved, best: I64, *, is_similar: bool) -> list[str]:
+        sources, supports = self._retrieval.sources, found.supports
+        strengths = np.array([one.strength[best] for one in supports])
+        if is_similar:
+            strengths[[source.relates_items for source in sources]] *= 1e9
+        strongest = strengths.argmax(axis=0).tolist()
+        causes = [
+            0 if (own := supports[source].causes) is None else own[at]
+            for source, at in zip(strongest, best.tolist(), strict=True)
+        ]
+        names, _ = self._names(np.array(causes, np.int64) & IDENTITY_MASK)
+        templates = [
+            "similar to {}" if is_similar and one.relates_items else one.reason for one in sources
+        ]
+        return [
+            templates[source].format(name or "an earlier item")
+            for source, name in zip(strongest, names, strict=True)
+        ]
+
+    def _names(self, identities: I64) -> tuple[list[str], list[bool]]:
+        fids = self._retrieval.state.item_fids(identities)
+        return decoded_names(fids, partial(read_rows, self._predictor.weights))
+
+    def _identities(self, names: Sequence[str]) -> I64:
+        return values_of(self._item, names, self._predictor.spec).astype(np.int64)

@@ -1,0 +1,179 @@
+"""A recommender's kernels against plain references."""
+
+import math
+from collections import defaultdict
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from trilith.model.recommender import tables
+from trilith.model.recommender.candidates import Pool
+from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
+from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.sources import Neighbors
+from trilith.ps.merge_rules import words_of
+
+# The last two differ only in their high words.
+ITEMS = [*range(30), 2**48 - 1, 2**32 + 5]
+items = st.sampled_from(ITEMS)
+STATE = tables.RecommenderState(1, 2, repeats=False, neighbors=8, history=24)
+
+
+def zeros(count):
+    return np.zeros(count, np.int64)
+
+
+def neighbors_row(pairs, size=8):
+    row, entries = np.zeros((1, 3 + 3 * size), np.float32), np.zeros((len(pairs), 3), np.float32)
+    entries.view(np.uint32)[:, :2] = (
+        np.array([one for one, _ in pairs]).view(np.uint32).reshape(-1, 2)
+    )
+    entries[:, 2] = [weight for _, weight in pairs]
+    tables.AddNeighbors().add(row, zeros(len(pairs)), entries)
+    return row[0]
+
+
+def shares_in(row):
+    size, words = (len(row) - 3) // 3, row.view(np.uint32).astype(np.int64)
+    ids = words[3 + 2 * size :] << 32 | words[3 + size : 3 + 2 * size]
+    return {int(ids[at]): row[3 + at] / (row[0] + 2 * row[1]) for at in range(words[2])}
+
+
+def history_row(events, size=24):
+    row = np.zeros((1, 2 + 3 * size), np.float32)
+    if events:
+        ids, times, weights = map(np.array, zip(*events, strict=True))
+        entries = tables.history_entries(ids, times, weights.astype(np.float32))
+        tables.AddToHistory().add(row, zeros(len(events)), entries)
+    return row
+
+
+@pytest.mark.parametrize("count", [5, 200, 3_000])
+def test_a_list_fades_and_drops_its_lightest_entry(count):
+    random = np.random.default_rng(count)
+    pairs = [(ITEMS[-min(random.zipf(1.5), 32)], random.uniform(1, 9)) for _ in range(count)]
+    kept, total = {}, 0.0
+    for item, weight in pairs:
+        if item not in kept and len(kept) == 8:
+            del kept[min(kept, key=kept.get)]
+        kept[item] = kept.get(item, 0) + weight
+        left = 1 / (1 + weight / 1_000)
+        kept, total = {one: w * left for one, w in kept.items()}, (total + weight) * left
+    expected = {one: weight / (total + 2) for one, weight in kept.items()}
+    assert shares_in(neighbors_row(pairs)) == pytest.approx(expected, rel=1e-3)
+
+
+@settings(max_examples=600)
+@given(st.lists(st.tuples(items, st.integers(0, 6), st.sampled_from([0.5, 1, 4])), max_size=30))
+def test_a_history_keeps_the_latest_distinct_items(events):
+    kept = []
+    for item, time_s, weight in events:
+        _, before_s, count, heaviest = next((e for e in kept if e[0] == item), (item, 0, 0, 0))
+        entry = item, max(time_s, before_s), count + 1, max(weight, heaviest)
+        kept = sorted([entry, *(e for e in kept if e[0] != item)], key=lambda e: -e[1])[:4]
+    found = Requests.of(np.ones(1, np.uint64), np.zeros(1), history_row(events, 4))
+    columns = found.items, found.times_s, found.counts, found.weights
+    assert [*zip(*(one[0, : len(kept)].tolist() for one in columns), strict=True)] == kept
+    assert (found.items[0, len(kept) :] == -1).all()
+    assert found.forgotten[0] == len(events) - sum(entry[2] for entry in kept)
+
+
+@given(st.lists(st.tuples(st.floats(0, 1e6), st.sampled_from([0.0, 1.0, 2.5])), min_size=1))
+def test_counts_decay_whatever_the_order_of_events(events):
+    row = np.zeros((1, 14), np.float32)
+    tables.AddDecayed().add(row, zeros(len(events)), tables.entries_of(*np.array(events).T))
+    latest_s = max((time_s for time_s, weight in events if weight), default=0)
+    counts = [
+        sum(weight * 2 ** ((time_s - latest_s) / half) for time_s, weight in events if weight)
+        for half in tables.HALF_LIVES_S
+    ]
+    expected = [min(events)[0] + 1, latest_s, *counts]
+    assert tables.doubles(row)[0].tolist() == pytest.approx(expected)
+
+
+@given(st.lists(st.tuples(items, st.floats(-9, 9)), min_size=1, unique_by=lambda one: one[1]))
+def test_the_best_items_are_kept_with_their_highest_scores(entries):
+    row, (ids, scores) = np.zeros((1, 16), np.float32), np.array(entries).T
+    tables.KeepBest().add(row, zeros(len(entries)), tables.entries_of(ids + 1, scores))
+    highest = dict(sorted(entries, key=lambda one: one[1]))
+    expected = dict(sorted(highest.items(), key=lambda one: -one[1])[:4])
+    assert {one - 1: s for one, s in tables.doubles(row).reshape(-1, 2) if one} == expected
+
+
+@settings(max_examples=300)
+@given(
+    st.lists(st.tuples(st.integers(0, 1), items, st.sampled_from([1, 2])), min_size=1, max_size=70)
+)
+def test_an_event_is_paired_with_its_users_earlier_items(events):
+    earlier, expected, before_first = defaultdict(list), [], []
+    for user, item, weight in events:
+        before_first.append([*earlier[user]])
+        others = [one for one in earlier[user] if one != item]
+        for distance, other in enumerate(others[:BEFORE], 1):
+            expected.append((2 * item + 1, other, weight / math.sqrt(distance)))
+            expected += [(2 * other, item, weight / distance)] if distance <= AFTER else []
+        earlier[user] = [item, *others][:24]
+    users, ids, weights = map(np.array, zip(*events, strict=True))
+    weights, most = weights.astype(np.float32), len(events) * (AFTER + BEFORE)
+    entries = tables.history_entries(ids, zeros(len(ids)), weights)
+    width, found = STATE.history_width, (zeros(most), zeros(most), np.zeros(most, np.float32))
+    first = np.zeros((min(len(events), 9), width), np.float32)
+    given = users, words_of(entries), weights, words_of(first)
+    count = find_pairs(np.zeros(2 * width, np.uint32), width, *given, *found)
+    assert [*zip(found[0][:count], found[1][:count], strict=True)] == [one[:2] for one in expected]
+    assert found[2][:count].tolist() == pytest.approx([one[2] for one in expected])
+    requests = Requests.of(users[:9], zeros(len(first)), first)
+    assert [row[row >= 0].tolist() for row in requests.items] == before_first[:9]
+
+
+@given(st.lists(st.lists(items | st.just(-1), min_size=12, max_size=12), min_size=1, max_size=3))
+def test_a_pool_takes_distinct_items_up_to_the_limit(rows):
+    given = np.array(rows)
+    pool = Pool(len(rows), 5, given[:, :2])
+    numbers = np.hstack([pool.add(given[:, 2:7], 3), pool.add(given[:, 7:], 5)])
+    for row, own, count, found in zip(rows, pool.items, pool.counts, numbers, strict=True):
+        first, second = (
+            [i for i in part if i not in (-1, *row[:2])] for part in (row[2:7], row[7:])
+        )
+        assert own[:count].tolist() == [*dict.fromkeys(first[:3] + second)][:5]
+        assert all(own[at] == item for item, at in zip(row[2:], found, strict=True) if at >= 0)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
+    monkeypatch.setattr(Neighbors, "_LIMIT", 6)
+    random = np.random.default_rng(seed)
+    lists = {
+        2 * item + side: neighbors_row([(random.choice(ITEMS), w) for w in random.uniform(1, 3, 7)])
+        for item in ITEMS
+        for side in (0, 1)
+    }
+    stored = dict(zip(STATE.list_keys(np.array([*lists])).tolist(), lists.values(), strict=True))
+    histories = [random.permutation(ITEMS)[:length].tolist() for length in (3, 0, 22)]
+    rows = np.vstack([history_row([(one, 0, 1) for one in own[::-1]]) for own in histories])
+    requests = Requests.of(np.ones(3, np.uint64), np.zeros(3), rows)
+    pool = Pool(3, 7, requests.items[:, :2])
+    pool.add(np.full((3, 1), 7), 1)
+    before = pool.counts.copy()
+
+    def pull(wanted):
+        return {name: np.array([stored[k] for k in keys.tolist()]) for name, keys in wanted.items()}
+
+    sums = Neighbors(STATE).propose(requests, 1, pool, pull)[0].reshape(3, 7, -1)
+    for r, history in enumerate(histories):
+        expected = defaultdict(lambda: np.zeros(7))
+        for k, item in enumerate(history[:20]):
+            for side in (0, 1):
+                for other, share in shares_in(lists[2 * item + side]).items():
+                    expected[other][3 * side :][:3] += share * np.array(
+                        [k == 0, 0.7**k, 0.97**k / 4]
+                    )
+                    expected[other][6] += 1
+        new = [one for one in expected if one not in (7, *history[:2])]
+        new.sort(key=lambda one: -expected[one] @ [0, 1, 1, 0, 0.5, 0.5, 0])
+        found = pool.items[r, : pool.counts[r]].tolist()
+        assert sorted(found[before[r] :]) == sorted(new[:6])
+        for at, item in enumerate(found):
+            np.testing.assert_allclose(sums[r, at, :7], expected[item], rtol=1e-4)

@@ -1,0 +1,41 @@
+"""The ranker's gradient and its training."""
+
+import numpy as np
+
+from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.ranker import Ranker, softmax
+
+RANKER = Ranker([Input(name, 1, 0, 1) for name in "ab"])
+
+
+def inputs(random, count):
+    return np.vstack([np.ones(count), random.normal(size=(2, count))]).astype(np.float32)
+
+
+def test_a_step_follows_the_gradient_of_the_softmax_loss():
+    x, offsets = inputs(np.random.default_rng(0), 9), np.array([0, 4, 4, 6, 9])
+    targets, weights = np.array([2, -1, -1, 8]), np.array([1, 1, 1, 3], np.float32)
+    before = RANKER.dense_shape(1).initial.astype(np.float64)
+
+    def loss(parameters):
+        return -np.log(softmax(RANKER.scores(parameters, x), offsets)[[2, 8]]) @ [1, 3]
+
+    gradient = np.zeros((4, 33))
+    for at in np.ndindex(gradient.shape):
+        moved = before.copy()
+        moved[at] += 1e-6
+        gradient[at] = (loss(moved) - loss(before)) / 1e-6
+    after = before.astype(np.float32)
+    scores = RANKER.train(after, x, offsets, targets, weights)
+    np.testing.assert_allclose(scores, RANKER.scores(before, x), atol=1e-6)
+    expected = before[:, :33] - 0.1 * gradient / np.sqrt(0.1 + gradient**2)
+    np.testing.assert_allclose(after[:, :33], expected, atol=1e-5)
+
+
+def test_the_ranker_learns_a_choice_that_no_linear_model_can():
+    x, parameters = inputs(np.random.default_rng(0), 40_000), RANKER.dense_shape(1).initial.copy()
+    offsets = np.arange(0, 40_001, 10)
+    targets = offsets[:-1] + np.abs(x[1]).reshape(-1, 10).argmin(axis=1)
+    scores = RANKER.train(parameters, x, offsets, targets, np.ones(4_000, np.float32))
+    is_first = offsets[:-1] + scores.reshape(-1, 10).argmax(axis=1) == targets
+    assert is_first[:16].mean() < 0.4 < 0.8 < is_first[-500:].mean()
