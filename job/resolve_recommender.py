@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.job.document import ErrorLocations
 from trilith.job.problems import did_you_mean
 from trilith.model.models.recommender import RecommenderModel, Recommending
 from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
-    from trilith.job.document import ErrorLocations, KeyPath
+    from trilith.job.document import KeyPath
     from trilith.job.job_file import LoadedJob
     from trilith.model.model import Model
     from trilith.ps.shard_spec import ShardSpec
@@ -63,6 +64,15 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
     _check_features(job, model, errors)
+
+
+def reject_recommender(job: LoadedJob, command: str, instead: str) -> None:
+    """Raise JobFileError if the job's model is a recommender, which `command` does not support."""
+    if isinstance(job.settings.model, RecommenderModel):
+        ErrorLocations(job.document).reject(
+            ("model", "kind"),
+            f"{command} needs a model that predicts a label, but this is a recommender; {instead}",
+        )
 
 
 def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:

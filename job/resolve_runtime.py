@@ -70,7 +70,7 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
             else None,
             of_numbers=loss.of_numbers,
             has_labels=not is_recommender,
-            top_k=train.metrics.ndcg_at if is_recommender else None,
+            top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
             heads=heads if loss.heads else (),
         )
     if train.initial_bias is not None and (loss.of_numbers or loss.heads):

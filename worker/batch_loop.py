@@ -25,6 +25,7 @@ from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.recommender_learner import RecommenderLearner
+from trilith.worker.retrieval_sampler import RetrievalSampler
 from trilith.worker.step import Compensation
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.retrieval_sampler import Recommends
     from trilith.worker.stages import Stages
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
@@ -94,6 +96,7 @@ class WorkerSettings:
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
     compensates: Whether to correct stale gradients (ADR 0070).
+    make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
     """
 
     metrics: MetricsSpec
@@ -113,6 +116,7 @@ class WorkerSettings:
     batch_size: int = 1
     max_drift_s: float | None = None
     max_wait_s: float = MAX_WAIT_S
+    make_recommender: Callable[[], Recommends] | None = None
 
 
 class BatchLoop:
@@ -135,6 +139,8 @@ class BatchLoop:
         self._open_stream = open_stream
         self._settings = settings
         self._stages = stages
+        make, k = settings.make_recommender, settings.metrics.ndcg_at
+        self._sampler = None if make is None else RetrievalSampler(make(), k)
         # When the stream was last idle.
         self._quiet_s = 0.0
 
@@ -198,6 +204,8 @@ class BatchLoop:
         learner = inner if alignment is None else AlignedLearner(inner, alignment)
         if isinstance(inner, RecommenderLearner):
             learner = inner.planning(learner)
+        if self._sampler is not None:
+            learner = self._sampler.sampling(learner, client)
         if enrichers or self._settings.learns_once:
             learner = EnrichingLearner(learner, client, self._layout, enrichers)
         return learner

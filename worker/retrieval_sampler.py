@@ -20,7 +20,7 @@ from trilith.worker.learners import ForwardingLearner, Outcome
 from trilith.worker.metrics.retrieval import RetrievalSample
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.model.batch import Batch
@@ -149,8 +149,8 @@ def _largest(counts: F64, k: int) -> I64:
 class RetrievalSampler:
     """Turns a few positive examples into top-k requests whenever the budget allows. Not thread-safe."""
 
-    def __init__(self, make_recommender: Callable[[], Recommends], k: int) -> None:
-        self._recommender, self._k = make_recommender(), k
+    def __init__(self, recommender: Recommends, k: int) -> None:
+        self._recommender, self._k = recommender, k
         self._items = SeenItems(k)
         self._per_request = _PER_REQUEST + _PER_ITEM * self._recommender.shortlist
         self._examples, self._spent = 0, 0.0

@@ -8,10 +8,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.clock import SystemClock
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.ingest.stream.events import ReadFailures
 from trilith.job.stream import open_stream as stream_of_plan
+from trilith.serving.recommend.in_training import TrainingRecommender
+from trilith.serving.recommend.recommender import shortlist_size
 from trilith.serving.replica_process import ReplicaProcess
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.sharded.part import Part
@@ -96,6 +99,18 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         batch_size=train.batch_size,
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,
+        make_recommender=_make_recommender(plan),
+    )
+
+
+def _make_recommender(plan: Plan) -> Callable[[], TrainingRecommender] | None:
+    """Return what computes the top-k metrics of a model that predicts labels, if the job recommends."""
+    settings, features = plan.serve.recommend, plan.examples.features
+    if settings is None or not plan.train.metrics.has_labels:
+        return None
+    shortlist = shortlist_size(settings, features)
+    return partial(
+        TrainingRecommender, features, plan.make_model, plan.shards, shortlist, SystemClock()
     )
 
 

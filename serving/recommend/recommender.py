@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
+    from trilith.model.features import FeatureSpec
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
@@ -61,6 +62,11 @@ _AFTER_FAILURE_S = 5.0
 _SPARE = 8
 
 
+def shortlist_size(settings: RecommendSettings, spec: FeatureSpec) -> int:
+    """Return the number of items that the full model ranks for a request."""
+    return settings.shortlist or (_LISTED if spec.statistics is None else _LISTED_COUNTED)
+
+
 class Recommender:
     """A thread-safe top-k recommender. A background thread maintains its catalog until it is closed or freed."""
 
@@ -70,9 +76,7 @@ class Recommender:
         """Create a recommender that scores at most `most` candidates at once."""
         self._predictor, self._clock, self._most = predictor, clock, most
         self._spec = spec = predictor.spec
-        self._listed = settings.shortlist or (
-            _LISTED if spec.statistics is None else _LISTED_COUNTED
-        )
+        self._listed = shortlist_size(settings, spec)
         self._factoriser = Factoriser(predictor)
         self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
         [self._item] = (one for one in spec.with_fids if one.name == spec.recommended)

@@ -17,6 +17,7 @@ from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.job.open_source import NoSource
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
+from trilith.job.resolve_recommender import reject_recommender
 from trilith.tools.compare.comparison import TrialConfig
 
 if TYPE_CHECKING:
@@ -116,6 +117,9 @@ def settings_of(
     first: LoadedJob | None = None
     for trial in contenders:
         job, reported = _comparable(_loaded(trial))
+        reject_recommender(
+            job, "comparing or tuning", "run `trilith train` for each setting, and compare HR@k"
+        )
         if first is None:
             first = job
             for line in reported:

@@ -20,6 +20,7 @@ from trilith.job.checkpoint_model import read_model
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
 from trilith.job.planner import resolve
+from trilith.job.resolve_recommender import reject_recommender
 from trilith.model.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
@@ -38,7 +39,9 @@ _ASSETS = Path(__file__).with_name("assets")
 def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, bytes]:
     """Return the contents of the ONNX export's files by name. Raises SpecError or StoreError."""
     try:
-        plan = resolve(load_job(job), source=NoSource())
+        loaded = load_job(job)
+        reject_recommender(loaded, "an ONNX export", "serve it with `trilith serve`")
+        plan = resolve(loaded, source=NoSource())
         # Damaged files are reported later, when the rows are read.
         stored = read_model(
             plan, location, manifest, SystemClock(), lambda _: None, buckets=NO_BUCKETS
