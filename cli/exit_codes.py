@@ -66,7 +66,8 @@ def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
     except (SourceError, SourceSpecError) as error:
         _fail(f"{subject}: {error}", Exit.SOURCE, error, as_json=as_json)
     except UnusableDataError as error:
-        _fail(f"{subject}: {error}", Exit.UNUSABLE, error, as_json=as_json)
+        hint = "--keep-going ignores that limit for one run of train or serve"
+        _fail(f"{subject}: {error}\n{hint}", Exit.UNUSABLE, error, as_json=as_json)
     except (
         FeatureError,
         BadRequestError,

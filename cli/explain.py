@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from trilith.base.jit.compilation import on_first_compile
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
@@ -107,7 +108,10 @@ def explain(
             "--target cannot be combined with --slot, --store, --epoch or --snapshot. To list the top "
             "IDs of a running job, use ps-admin inspect slot N --heaviest"
         )
-    with exit_codes(str(job_file), as_json=as_json):
+    with (
+        exit_codes(str(job_file), as_json=as_json),
+        on_first_compile(lambda line: typer.echo(line, err=True)),
+    ):
         if slot is not None:
             _show_heaviest(_plan(job_file, store), slot, rows, epoch, as_json=as_json)
             return

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from trilith.base.jit.compilation import on_first_compile
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import JobFile, Quiet
 
@@ -56,6 +57,7 @@ def join(
 
     with (
         exit_codes(str(job_file)),
+        on_first_compile(lambda line: None if quiet else typer.echo(line, err=True)),
         StopOnSignal() as signals,
         open_join(load_job(job_file), int(number) - 1, int(parts), follow=not to_end) as plan,
         JoinerProcess(plan) as process,

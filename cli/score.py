@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from trilith.base.jit.compilation import on_first_compile
 from trilith.cli.exit_codes import Exit, exit_codes
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
@@ -92,7 +93,10 @@ def score(
     _check_options(out, store, epoch, target, kind, as_json=as_json)
     if Path(out).exists() and Path(file).exists() and Path(out).samefile(file):
         raise typer.BadParameter(f"--out {out} would overwrite the input file; give another name")
-    with exit_codes(str(job_file), as_json=as_json):
+    with (
+        exit_codes(str(job_file), as_json=as_json),
+        on_first_compile(lambda line: typer.echo(line, err=True)),
+    ):
         from trilith.job import load_job
 
         job = load_job(job_file)

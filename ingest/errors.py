@@ -183,5 +183,5 @@ class UnusableDataError(WorkerError):
         super().__init__(
             f"{unusable:,} of {records:,} records cannot be used, more than the {max_share:.0%} that "
             f"train.max_unusable allows\n  - {count:,} × {reason}{mostly}\nto fix it, {advice}; or "
-            "train on the other records with --keep-going"
+            "raise train.max_unusable to train on the other records"
         )

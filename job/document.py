@@ -261,6 +261,11 @@ def variables_of(text: str) -> list[str]:
     return list(dict.fromkeys(match[1] for match in _VARIABLE.finditer(text)))
 
 
+def without_variables(text: str) -> str:
+    """Return a text that expands to `text`, because each ${NAME} in it gets its $ from a default value."""
+    return text.replace("${", "${LITERAL_DOLLAR:-$}{")
+
+
 def url_or_path(text: str, folder: Path) -> str:
     """Return a URL unchanged, or resolve a path relative to the folder. Raises SpecError."""
     if "://" in text or text.startswith("memory:") or is_almost_a_url(text):

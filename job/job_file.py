@@ -114,6 +114,11 @@ def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob
     return LoadedJob(settings, document, environment)
 
 
+def without_ranges(name: str) -> str:
+    """Return a feature name for a column, in which a range such as {1..3} has become 1_3 and is not expanded."""
+    return _RANGE.sub(r"\1_\2", name)
+
+
 def _with_ranges_expanded(document: Document) -> Document:
     """Expand feature names with a range, such as C{1..26}, into one feature per number.
 

@@ -33,6 +33,14 @@ def on_compile(subscriber: Callable[[str], object]) -> Iterator[None]:
         _subscribers.remove(subscriber)
 
 
+@contextmanager
+def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
+    """Call `show` with a message for the user when the first compilation starts, and never again."""
+    unshown = ["compiling kernels, which takes up to a minute the first time"]
+    with on_compile(lambda _: unshown and show(unshown.pop())):
+        yield
+
+
 def announce(kernel: str) -> None:
     """Notify the subscribers of a compilation, which may run in a child process."""
     for subscriber in _subscribers.copy():

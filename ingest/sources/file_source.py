@@ -70,6 +70,7 @@ class FileSource:
         self._parts: Sequence[str] = ()
         self._counts: dict[tuple[str, Fingerprint], int] = {}
         self._notes: list[str] = []
+        self._noted: set[str] = set()
         self._cut_short: set[str] = set()
         # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
         self._naming = threading.RLock()
@@ -92,8 +93,8 @@ class FileSource:
             self._learned, self._until_us, self._files = dict(learned), event_ts_us, None
 
     def recognise(self, known: Collection[str]) -> list[str]:
-        """Match files by content to the `known` partition names from earlier reads. Return notices for the
-        user.
+        """Match files by content to the `known` partition names from earlier reads. Return new notices for
+        the user.
         """
         with self._naming:
             if self._files is None or not {*self._known, *self._parts}.issuperset(known):
@@ -164,7 +165,8 @@ class FileSource:
         named, notes = self._recognised(in_use | self._thought_of)
         self._thought_of |= named.keys()
         self._files = dict(sorted(named.items(), key=lambda entry: natural_key(entry[0])))
-        self._notes += notes
+        self._notes += [note for note in notes if note not in self._noted]
+        self._noted.update(notes)
         known_parts: dict[str, list[FilePart]] = defaultdict(list)
         for part in map(FilePart.named, self._known):
             known_parts[part.file].append(part)
@@ -222,7 +224,8 @@ class FileSource:
                     head = head_of(file)
                     if _may_be_empty(head):
                         if self._is_empty(file):
-                            notes.append(f"{file} holds no records and is skipped")
+                            if not _is_complete_parquet(head):
+                                notes.append(f"{file} holds no records and is skipped")
                             continue
                         # The earlier head may have held only half a record, which many files could share.
                         head = _longer_head(file, head)
@@ -250,6 +253,11 @@ def _may_be_empty(head: bytes) -> bool:
     return len(head.rstrip(b" ")) < _MOST_EMPTY_BYTES or (
         len(head) < HEAD_BYTES and head.count(b"\n") < 2
     )
+
+
+def _is_complete_parquet(head: bytes) -> bool:
+    """Return whether a small file has a Parquet footer. Writers create such files without rows for their schema."""
+    return head.rstrip(b" ").endswith(b"PAR1")
 
 
 def _longer_head(file: DataFile, before: bytes) -> bytes:

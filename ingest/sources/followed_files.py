@@ -63,7 +63,6 @@ class FollowedFiles(FileSource):
         self._unchanged: frozenset[str] = frozenset()
         self._all = self._listed()
         self._bookmarks: dict[str, Bookmarks] = {}
-        self._reported: set[str] = set()
         self._stamp: dict[str, _Stamp] = {}
 
     def partitions(self) -> Sequence[str]:
@@ -75,9 +74,7 @@ class FollowedFiles(FileSource):
         """Match files to known partition names, and return any new notices for the user."""
         with self._naming:
             self._refresh()
-            notes = [note for note in super().recognise(known) if note not in self._reported]
-            self._reported.update(notes)
-            return notes
+            return super().recognise(known)
 
     def wait(self, timeout_s: float) -> None:
         self._pause(min(timeout_s, _POLL_S))

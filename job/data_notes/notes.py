@@ -40,6 +40,24 @@ def _missing_join(poll: DataPreview) -> Iterator[str]:
         yield f"feedback is rejected unless another job joins it: {reason}"
 
 
+def _only_numbers(poll: DataPreview) -> Iterator[str]:
+    """Warn if a linear model has no IDs, and therefore takes one default step for each large batch."""
+    settings, features = poll.job.settings, poll.examples.features
+    is_tuned = settings.train.batch_size or settings.dense.optimizer or settings.labels
+    if (
+        settings.model.kind == "logistic"
+        and features.dense
+        and not (features.with_fids or is_tuned)
+    ):
+        column = features.dense[0].columns[0]
+        yield (
+            "all features are numeric, so the model is updated once for each batch and learns slowly: "
+            "add a feature with IDs, such as "
+            f"{{name: sign, kind: bucketised, column: {column}, boundaries: [0]}}, or set "
+            "train.batch_size: 16"
+        )
+
+
 # Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _renamed_columns,  # first, so that the reader does not log the same warning again
@@ -53,6 +71,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     slates.check_shared_ids,
     _short_pauses,
     _missing_join,
+    _only_numbers,
 )
 
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.table import Table
 
+# The position of each of the kernel's arguments.
 _AT = {name: at for at, name in enumerate(inspect.signature(learn_examples).parameters)}
 
 
@@ -38,7 +39,7 @@ class ExampleStepper:
     ) -> None:
         table.check_examples(example)
         self._table, self._fids = table, example.fids
-        rows = self._rows = table._rows  # noqa: SLF001
+        rows = table.rows
         self._learning: list[Any] = filtered_arguments(rows, example, variable, beside, 0, 0)[0]
         self._kernel = compiled_for(learn_examples, self._learning)
         self._prediction = self._learning[_AT["probabilities"]]
@@ -57,9 +58,11 @@ class ExampleStepper:
 
     def learn(self, now_s: int, salt: int) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
-        rows, arguments = self._rows, self._learning
+        table, rows, arguments = self._table, self._table.rows, self._learning
         if now_s != self._now_s:
-            self._now_s, arguments[_AT["now_s"]] = now_s, self._table._advance(now_s)  # noqa: SLF001
+            table.advance_clock(now_s)
+            table.admission.advance(table.clock_s)
+            self._now_s, arguments[_AT["now_s"]] = now_s, table.clock_s
         if rows.spec.on_full == "error":
             make_room(rows, self._fids)
         if self._removals:

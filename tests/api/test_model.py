@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.system, pytest.mark.quick]
 
 
 def test_the_example_in_the_docstring_runs():
-    assert doctest.testmod(model_module) == (0, 4)
+    assert doctest.testmod(model_module) == (0, 9)
 
 
 def test_held_out_predictions_beat_the_base_rate():
@@ -68,6 +68,19 @@ def test_kinds_come_from_the_types():
         "tags": "multi_valued",
         "image": "vector",
     }
+
+
+def test_a_model_of_numbers_learns_and_does_not_show_its_constant_id():
+    x = np.random.default_rng(0).normal(size=2_000)
+    model = trilith.Model("logistic", label="y", loss="squared").fit({"x": x, "y": 100 + 20 * x})
+    assert model.metrics["rmse"] < 10
+    assert "on x (numeric);" in repr(model)
+
+
+def test_a_range_in_a_feature_name_stands_for_several_columns():
+    data = {"C1": [1, 2] * 50, "C2": [3, 4] * 50, "click": [0, 1] * 50}
+    model = trilith.Model(label="click", features=["C{1..2}"]).fit(data)
+    assert model.embeddings("C2")["id"].to_pylist() == [3, 4]
 
 
 def test_fit_starts_anew_and_partial_fit_continues():

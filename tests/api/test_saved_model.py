@@ -1,6 +1,7 @@
 """A Model and a job with the same settings have the same model, in both directions."""
 
 import shutil
+import sys
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -9,7 +10,11 @@ import yaml
 
 import trilith
 from tests.api.clicks import IDS, SETTINGS, clicks, model_of
+from trilith.api import job as job_module
+from trilith.api import loop as loop_module
 from trilith.base.clock import SystemClock
+from trilith.base.jit.compilation import announce
+from trilith.base.units import Routine
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve
@@ -121,3 +126,42 @@ def test_a_job_does_not_score_the_same_events_twice(as_given, tmp_path):
     assert (again.examples, again.auc) == (2_000, first.auc)
     assert job.train(as_given(clicks(500, seed=3))).examples == 2_500
     assert job.model.metrics["examples"] == 2_500
+
+
+def test_a_job_warns_if_it_gets_no_events():
+    for empty in (clicks(100).slice(0, 0), []):
+        with pytest.warns(trilith.DataWarning, match="nothing was trained"):
+            assert trilith.Job(KEYS).train(empty).examples == 0
+
+
+def test_a_saved_model_starts_without_a_note(tmp_path):
+    model_of().fit(clicks(500)).save(tmp_path)
+    notes, plan = [], resolve(load_job(tmp_path / "job.yaml"))
+    with LocalRun(plan, clock=SystemClock(), serve=False, notify=notes.append) as run:
+        run.run()
+    assert [note for note in notes if not isinstance(note, Routine)] == []
+
+
+@pytest.mark.parametrize("name", ["${HOME}", "a ${B:-c}", "C{1..3}", "1e3", "089", "null"])
+def test_a_column_name_is_taken_literally(name, tmp_path):
+    table = clicks(500).select(["item", "price", "click"])
+    table = table.rename_columns([name, f"{name} price", f"{name} click"])
+    model = trilith.Model(label=f"{name} click").fit(table)
+    assert len(model.settings["features"]) == 2
+    model.save(tmp_path)
+    np.testing.assert_array_equal(trilith.load(tmp_path).predict(table), model.predict(table))
+    pq.write_table(table, tmp_path / "data/more.parquet")
+    assert trilith.Job(tmp_path / "job.yaml").train().examples == 1_000
+
+
+@pytest.mark.parametrize(("module", "call"), [(job_module, "train"), (loop_module, "serve")])
+def test_a_job_shows_a_compilation_once(module, call, monkeypatch, capsys):
+    job = trilith.Job({**KEYS, "serve": {"listen": "127.0.0.1:0"}})
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setattr(module, "warm_up", lambda *_, **__: [announce("a"), announce("b")])
+    if call == "train":
+        job.train(clicks(100))
+    else:
+        with job.serve([]):
+            pass
+    assert capsys.readouterr().err.count("compiling kernels") == 1

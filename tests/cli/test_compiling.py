@@ -3,10 +3,13 @@
 import signal
 
 import pytest
+from typer.testing import CliRunner
 
 from tests.base.jit.test_compilation import compile_a_kernel
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
+from trilith.base.jit.compilation import announce
+from trilith.cli.app import app
 from trilith.cli.reporter import reporting
 
 pytestmark = pytest.mark.system
@@ -20,6 +23,22 @@ def test_a_compilation_is_shown_once_it_starts(capsys, quiet, lines):
         assert not capsys.readouterr().err
         compile_a_kernel()
     assert capsys.readouterr().err.count("compiling kernel outer") == lines
+
+
+@pytest.mark.parametrize(
+    ("command", "lines"),
+    [("score a.csv --out -", 1), ("explain --slot 1", 1), ("join", 1), ("join --quiet", 0)],
+)
+def test_commands_without_a_reporter_show_a_compilation_once(command, lines, monkeypatch):
+    def compile_twice(_):
+        announce("one")
+        announce("two")
+        raise SystemExit(0)
+
+    monkeypatch.setattr("trilith.job.load_job", compile_twice)
+    name, *options = command.split()
+    result = CliRunner().invoke(app, [name, __file__, *options])
+    assert (result.exit_code, result.stderr.count("compiling kernels")) == (0, lines)
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,16 @@ def test_the_job_validates_and_trains_from_another_folder():
     assert "will resume" in run("init", RECIPES, "-o", "jobs/c.yaml", "--name", "recipes").output
 
 
+@pytest.mark.parametrize("rows", [2_000, 6_000])
+def test_a_table_of_numbers_gives_a_job_that_learns(rows):
+    x = np.random.default_rng(0).normal(size=(rows, 3))
+    table = np.column_stack([x, 100 + x @ [15, -15, 15]])
+    np.savetxt("a.csv", table, "%.3f", ",", header="a,b,${HOME},amount", comments="")
+    run("init", "a.csv", "--label", "amount")
+    assert "learns slowly" not in run("train", "job.yaml", "--json", "metrics.json").output
+    assert json.loads(Path("metrics.json").read_text())["rmse"] < table[:, 3].std() / 2
+
+
 def test_the_job_may_lie_in_the_folder_of_its_data(monkeypatch):
     Path("examples/data/headlines.jsonl").unlink()
     monkeypatch.chdir("examples/data")

@@ -51,6 +51,7 @@ def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_fix
     assert result.exit_code == 5
     assert "400 of 500 records cannot be used" in result.output
     assert "label.positive_if" in result.output
+    assert "--keep-going" in result.output
     newest = CheckpointCatalog(open_location(str(tmp_path / "store"))).survey().newest
     assert newest is None or not any(newest.positions.values())
     rule = {"column": "stars", "positive_if": ">= 4"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import replace
 
 import numpy as np
@@ -86,6 +87,28 @@ def test_from_numbers_it_learns_as_the_reference_does(loss: int, scale: float) -
         assert found[i] == pytest.approx(expected, rel=1e-2, abs=1e-3 * scale), i
     known = [reference.count, reference.mean, reference.spread]
     assert shard.pull_dense()["amounts"].tolist() == pytest.approx(known, rel=1e-2)
+
+
+@pytest.mark.parametrize("admit_after", [1, 3])
+@pytest.mark.parametrize("dim", [0, 4])
+def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: int) -> None:
+    log = Log(7, 200, ragged=False, weighted=False)
+    slots = tuple(SlotPolicy(f + 1, admission=AdmitAfter(admit_after)) for f in range(FIELDS))
+    pushed, stepped = shard_of(dim, slots), shard_of(dim, slots)
+    example = copy.deepcopy(log.examples(0, 1))
+    steps, n_predicted = stepped.steps(example), 0
+    for at in range(log.size):
+        one = replace(log.examples(at, at + 1), event_ts_us=at * 400_000)
+        example.fids[:], example.inputs[:], example.labels[:] = one.fids, one.inputs, one.labels
+        has_rows = pushed.table("t").contains(one.fids).all()
+        [expected] = pushed.learn_examples(one)
+        assert steps.predict() == (expected if has_rows else None)
+        assert steps.learn(one.event_ts_us) == expected
+        n_predicted += has_rows
+    steps.finish(Span("p", 0, log.size))
+    assert 0 < n_predicted < log.size
+    assert stepped.digest() == pushed.digest()
+    assert (stepped.positions(), stepped.trained.records) == ({"p": log.size}, log.size)
 
 
 def test_only_a_filter_learns_from_numbers_by_example() -> None:

@@ -83,7 +83,8 @@ def test_a_rejection_names_the_commonest_reason_its_value_and_the_setting() -> N
     assert reported.startswith("159 of 610 records cannot be used, more than the 20%")
     assert f"99 × {LABEL}, mostly 'purchase'" in reported
     assert "label.positive_if" in reported
-    assert "--keep-going" in reported
+    assert "raise train.max_unusable" in reported
+    assert "--keep-going" not in reported
     assert str(copy.copy(caught.value)) == reported
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.job.intercept import intercept_for
 from trilith.model.missing import USUAL
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, find_column, vocabulary
 from trilith.tools.init.errors import InitError
@@ -20,6 +21,7 @@ from trilith.tools.init.event_time import (
 )
 from trilith.tools.init.features import (
     KINDS,
+    Feature,
     clock_features,
     infer_feature,
     list_item_feature,
@@ -33,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.tools.init.event_time import Times
-    from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
 
@@ -259,7 +260,10 @@ class _Drafter:
             self._sections["missing"] = [*sorted(blanks), *USUAL]
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
         clocks = [] if time is None else clock_features(time, label.target)
-        return features + [one for one in clocks if one.entry["name"] not in self._columns]
+        features += [one for one in clocks if one.entry["name"] not in self._columns]
+        if intercept := intercept_for([one.entry for one in features]):
+            features.append(Feature(intercept, "a constant ID, which per-example training needs"))
+        return features
 
     def _named(self, name: str, option: str) -> str:
         return find_column(self._columns, name, option).name

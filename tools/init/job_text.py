@@ -13,6 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import printable_url
+from trilith.job.document import without_variables
 from trilith.serving.server.impressions import ITEM, RESERVED
 from trilith.tools.init.draft import LeftOut
 from trilith.tools.init.errors import InitError
@@ -230,7 +231,7 @@ def _section_lines(key: str, value: Any, reason: str | None, indent: str = "") -
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
     if is_short or not isinstance(value, dict):
         return [_commented(line, reason)]
-    inner = (_section_lines(_yaml(name), one, None, f"{indent}  ") for name, one in value.items())
+    inner = (_section_lines(_string(name), one, None, f"{indent}  ") for name, one in value.items())
     return [_commented(f"{indent}{key}:", reason), *(one for lines in inner for one in lines)]
 
 
@@ -245,11 +246,13 @@ def _one_line(text: str) -> str:
 def _yaml(value: Any) -> str:
     """Format a value in YAML's flow style."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{_yaml(key)}: {_yaml(one)}" for key, one in value.items()) + "}"
+        return "{" + ", ".join(f"{_string(key)}: {_yaml(one)}" for key, one in value.items()) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_yaml, value)) + "]"
-    if not isinstance(value, str):
-        return json.dumps(value)
+    return _string(without_variables(value)) if isinstance(value, str) else json.dumps(value)
+
+
+def _string(value: str) -> str:
     if _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS:
         return value
     if value.isprintable():

@@ -158,7 +158,7 @@ class InlineEngine:
         """Return the hash that `trilith train --digest` prints for the same model."""
         return xxhash.xxh3_128("".join(one.digest() for one in self.shards).encode()).hexdigest()
 
-    def progress(self, elapsed_s: float = 0.0, examples_before: int = 0) -> RunProgress:
+    def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
         ledger, plan = self.ledger, self.plan
         total = ledger.metrics.totals()
@@ -169,9 +169,9 @@ class InlineEngine:
             if not table.is_state
         ]
         return RunProgress(
-            elapsed_s=elapsed_s,
+            elapsed_s=0.0,
             examples=ledger.examples,
-            examples_before=examples_before,
+            examples_before=0,
             examples_per_s=None,
             event_ts_us=self.event_ts_us,
             auc=total.auc,

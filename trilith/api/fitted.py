@@ -81,7 +81,10 @@ class Fitted:
             how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
             warn(f"{new:,} examples are older than examples that were trained on before{how}")
         if engine.shards[0].trained.records == records:
-            warn("nothing was trained: the model has already read these records, or max_examples")
+            warn(
+                "nothing was trained: the model has already read these records, or has reached "
+                "max_examples"
+            )
 
 
 @contextmanager

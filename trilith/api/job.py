@@ -12,13 +12,14 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from trilith.api.errors import NotFittedError
+from trilith.api.errors import NotFittedError, warn
 from trilith.api.frames import is_table
 from trilith.api.input_data import job_plan, with_another_pass
 from trilith.api.iterable_events import IterableEvents
 from trilith.api.loop import Loop
 from trilith.api.model import load, model_of_copy
 from trilith.api.model_keys import job_of, plain_keys
+from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
@@ -88,6 +89,7 @@ class Job:
         """
         limit = None if max_examples is None else int(max_examples)
         with ExitStack() as stack:
+            stack.enter_context(progress_line())
             plan = with_options(
                 self._plan(events, limit, stack), max_examples=limit, keep_going=False
             )
@@ -95,6 +97,10 @@ class Job:
             with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
                 progress = run.run()
                 self._model = _model_of(run)
+        if events is not None and progress.examples == progress.examples_before:
+            warn(
+                "nothing was trained: the events are empty, or the store has already read this file"
+            )
         return progress
 
     @contextmanager
@@ -109,8 +115,10 @@ class Job:
             given = None
             if events is not None and folder is not None:
                 given = IterableEvents(events, folder, SystemClock())
-            plan = resolve(job, follow=True)
-            with Loop(plan, given, actions=plan.actions) as loop:
+            with progress_line():
+                plan = resolve(job, follow=True)
+                loop = Loop(plan, given, actions=plan.actions)
+            with loop:
                 yield loop
 
     def _plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:

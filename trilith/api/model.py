@@ -29,6 +29,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.verdict import verdict_on
 from trilith.ingest.errors import RecordsError
+from trilith.job.intercept import INTERCEPT
 from trilith.job.open_source import NoSource
 from trilith.job.planner import resolve
 from trilith.job.problems import did_you_mean
@@ -245,7 +246,11 @@ class Model:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The model's settings as the keys of a job file. Once trained, they include the inferred kinds."""
+        """The model's settings as the keys of a job file. Once trained, they include the inferred kinds.
+
+        If all inferred kinds are numeric, they also include the feature `_intercept`. It is a constant ID that
+        lets the model train per example, and needs no column of its own.
+        """
         return deepcopy({key: value for key, value in self._keys.items() if value != {}})
 
     def embeddings(self, feature: str) -> pa.Table:
@@ -300,7 +305,8 @@ class Model:
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
         ledger = fitted.flushed().ledger
-        kinds = ", ".join(f"{one['name']} ({one['kind']})" for one in self._keys["features"])
+        features = (one for one in self._keys["features"] if one["name"] != INTERCEPT)
+        kinds = ", ".join(f"{one['name']} ({one['kind']})" for one in features)
         verdict = verdict_on(ledger.metrics).text
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 

@@ -16,10 +16,10 @@ from trilith.api.errors import warn
 from trilith.base.errors import SpecError
 from trilith.job.definition import DATA_FOLDER
 from trilith.job.document import Document
-from trilith.job.job_file import checked_job, job_schema
+from trilith.job.intercept import intercept_for
+from trilith.job.job_file import checked_job, job_schema, without_ranges
 from trilith.job.problems import did_you_mean
 from trilith.model.arrow import is_list, plain
-from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.models import MODELS
 from trilith.model.numbers import numbers_of
 
@@ -39,8 +39,6 @@ _LABEL_KEYS = ("positive_if", "loss")
 DEFAULT_LABEL = "label"
 # The event time of a recommender without `time`.
 _IN_ORDER = {"records_per_s": 1}
-# A bucket boundary below every value of a numeric feature.
-_BELOW_ALL = -LARGEST_INPUT
 
 
 def plain_keys(value: Any) -> Any:
@@ -193,22 +191,13 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
             column = column.flatten()
         guess = {"kind": "categorical"} if column is None else _kind(name, column, are_texts)
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
+        if "column" not in entry and name in names and without_ranges(name) != name:
+            found[-1] |= {"name": without_ranges(name), "column": name}
     if not found:
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
-    if any("kind" not in one for one in entries):
-        found += _intercept(found)
+    if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
+        found.append(intercept)
     return {**keys, "features": found}
-
-
-def _intercept(entries: list[Keys]) -> list[Keys]:
-    """Return a feature with one ID if all others are numbers, because per-example training needs an ID."""
-    numbers = [one for one in entries if one["kind"] == "numeric"]
-    if not numbers or any(one["kind"] not in ("numeric", "vector", "text") for one in entries):
-        return []
-    column = numbers[0].get("column") or numbers[0]["name"]
-    return [
-        {"name": "_intercept", "kind": "bucketised", "column": column, "boundaries": [_BELOW_ALL]}
-    ]
 
 
 def _kind(name: str, column: Any, are_texts: bool) -> Keys:

@@ -7,18 +7,17 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.jit.compilation import on_compile
+from trilith.base.jit.compilation import on_first_compile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _FIRST_S, _EVERY_S = 2.0, 0.5
-_COMPILING = "compiling kernels, which takes up to a minute the first time"
 
 
 @contextmanager
 def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[[], None]]:
-    """Show compilations, and yield a function that shows the example count after two seconds.
+    """Show the first compilation, and yield a function that shows the example count after two seconds.
 
     The line is erased at the end. Nothing is shown if stderr goes to a file.
     """
@@ -40,7 +39,7 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
             write(f"training: {examples():,} examples")
 
     try:
-        with on_compile(lambda _: write(_COMPILING)):
+        with on_first_compile(write):
             yield show
     finally:
         write("")

@@ -23,7 +23,7 @@ import yaml
 from trilith.base.errors import FileMissingError, NoStoreError, PortableError, SpecError
 from trilith.job import load_job
 from trilith.job.definition import DATA_FOLDER, definition_of
-from trilith.job.document import read_document, url_or_path
+from trilith.job.document import read_document, url_or_path, without_variables
 from trilith.job.plan import source_columns
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.opening import open_location
@@ -54,6 +54,25 @@ class Found(NamedTuple):
     store: str
 
 
+class _Dumper(yaml.SafeDumper):
+    """Quotes strings such as 1e3, which PyYAML would leave bare and a job file would read as numbers."""
+
+    def represent_data(self, data: Any) -> yaml.Node:
+        if not isinstance(data, str):
+            return super().represent_data(data)
+        style = None if data[:1].isalpha() else "'"
+        return self.represent_scalar("tag:yaml.org,2002:str", data, style)
+
+
+def _literal(value: Any) -> Any:
+    """Return settings in which ${NAME}, as in a column's name, is not expanded when they are read again."""
+    if isinstance(value, dict):
+        return {key: _literal(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return [_literal(one) for one in value]
+    return without_variables(value) if isinstance(value, str) else value
+
+
 def save(engine: InlineEngine, job: LoadedJob, folder: Path, notify: Callable[[str], None]) -> None:
     """Write a model to a folder, replacing an earlier save. Raises SpecError, StoreError or OSError."""
     file = folder / _JOB
@@ -79,9 +98,8 @@ def save(engine: InlineEngine, job: LoadedJob, folder: Path, notify: Callable[[s
     empty = pa.table({name: pa.array([], pa.string()) for name in columns})
     pq.write_table(empty, folder / DATA_FOLDER / "empty.parquet")
     _write_ids(engine, folder / _IDS)
-    text = yaml.safe_dump(
-        {**keys, "store": {"url": _STORE}}, sort_keys=False, default_flow_style=None, width=100
-    )
+    keys = _literal({**keys, "store": {"url": _STORE}})
+    text = yaml.dump(keys, Dumper=_Dumper, sort_keys=False, default_flow_style=None, width=100)
     file.write_text(_HEADER + text, encoding="utf-8")
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import trilith.base.jit.decorators  # noqa: F401  it subscribes to numba
 from trilith.base.clock import ManualClock
-from trilith.base.jit.compilation import is_compiling, on_compile
+from trilith.base.jit.compilation import is_compiling, on_compile, on_first_compile
 from trilith.ingest.joiner.status import JoinWatch
 from trilith.ingest.stream.prefetch import Prefetcher
 from trilith.worker.stages import Stages
@@ -33,6 +33,15 @@ def test_only_the_outermost_kernel_is_announced_and_only_once():
         compile_a_kernel()
     assert seen == [("outer", True)]
     assert not is_compiling()
+
+
+def test_a_user_is_told_of_the_first_compilation_only():
+    shown = []
+    with on_first_compile(shown.append):
+        assert not shown
+        compile_a_kernel()
+        compile_a_kernel()
+    assert len(shown) == 1
 
 
 def test_a_failed_compilation_ends_too():

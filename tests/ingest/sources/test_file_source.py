@@ -140,6 +140,22 @@ def test_an_empty_file_is_no_partition_and_named(day: Path) -> None:
     assert all("holds no records" in note for note in notes)
 
 
+def test_a_note_is_returned_once_however_often_files_are_matched(day: Path) -> None:
+    (day / "empty.csv").touch()
+    found = FileSource(find_files(str(day)), DelimitedReader())
+    known = found.partitions()
+    found.resume({}, 0)
+    assert len(found.recognise(known)) == 1
+    found.resume({}, 0)
+    assert found.recognise(known) == []
+
+
+def test_a_parquet_file_with_only_a_schema_is_skipped_silently(tmp_path: Path) -> None:
+    pq.write_table(pa.table({"user": pa.array([], pa.string())}), tmp_path / "empty.parquet")
+    found = FileSource(find_files(str(tmp_path)), ParquetReader())
+    assert (found.partitions(), found.recognise(())) == ([], [])
+
+
 def test_a_name_of_an_earlier_version_is_the_file_of_that_name(day: Path) -> None:
     assert source(day, ["day.csv"]).partitions() == ["day.csv"]
 
