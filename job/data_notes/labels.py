@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.model.recommender.events import EventWeights
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
@@ -13,6 +15,8 @@ if TYPE_CHECKING:
 
 def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
+    if isinstance(poll.examples.label, EventWeights):
+        return  # a recommender has no label, and reads the user and the item in its place
     spec, reported = poll.examples, _label_columns(poll.examples)
     computed = {one.name: tuple(one.of) for one in spec.features.computed}
     for feature in spec.features.features:

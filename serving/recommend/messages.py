@@ -88,7 +88,7 @@ def recommend_request(
         context=named_request({} if context is None else context, []).context,
         k=k,
         exclude=texts_of("exclude", exclude),
-        session=texts_of("session", session),
+        session=filter(None, texts_of("session", session)),
         guest="".join(guests),
     )
     for name, wanted in () if where is None else where.items():

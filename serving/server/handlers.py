@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from trilith.base.rpc.undecodable import decoded
-from trilith.model.features.statistics import logged_statistic_columns
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import (
     BadRequestError,
@@ -22,8 +21,9 @@ from trilith.serving.errors import (
 from trilith.serving.exploration.messages import explore_of
 from trilith.serving.predict.fast_path import FastPathReader, WireRequest
 from trilith.serving.predict.inputs import TYPES
-from trilith.serving.predict.query import QueryRules, read_query
+from trilith.serving.predict.query import read_query, rules_of
 from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
+from trilith.serving.recommend.request_rules import context_of
 from trilith.serving.recommend.sourced import SourcedRecommender, recommender_of
 
 if TYPE_CHECKING:
@@ -84,8 +84,7 @@ class ModelHandlers:
         self._predictor = predictor
         self._metrics = metrics
         self._clock = clock
-        also = frozenset(logged_statistic_columns(predictor.spec.statistics))
-        self._rules = QueryRules(predictor.fields, max_candidates, max_ids, also)
+        self._rules = rules_of(predictor.spec, max_candidates, max_ids)
         self._direct = (
             FastPathReader(predictor.spec, max_candidates, max_ids)
             if FastPathReader.can_read(predictor.spec)
@@ -142,7 +141,9 @@ class ModelHandlers:
     def register_models(self, models: Collection[ModelHandlers]) -> None:
         """Register all models on this server, so that a request may include any model's input columns."""
         columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
-        self._rules = replace(self._rules, also=frozenset(columns - self._rules.fields.keys()))
+        histories = frozenset(name for one in models for name in one._rules.histories)  # noqa: SLF001
+        also = frozenset(columns - self._rules.fields.keys())
+        self._rules = replace(self._rules, also=also, histories=histories - also)
         self._served = ", ".join(repr(one.name) for one in models)
         self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
 
@@ -239,15 +240,11 @@ class ModelHandlers:
                 f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
             )
         self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
-        requested = pb.PredictRequest(
-            context=request.context,
-            candidates=[pb.Candidate()],
-            event_ts_us=request.event_ts_us if request.HasField("event_ts_us") else None,
-            ignore_unknown_features=request.ignore_unknown_features,
-        )
         self._take_turn("", caller, self.turns)
         try:
-            best = self.recommender.recommend(request, self._query(requested))
+            best = self.recommender.recommend(
+                request, context_of(request, self._rules, self._clock.now_us())
+            )
         finally:
             self.turns.release()
         request_id = request.request_id

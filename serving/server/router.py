@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.serving.predict.fast_path import WireRequest
+from trilith.serving.recommend.sourced import SourcedRecommender
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit
 
 if TYPE_CHECKING:
@@ -69,6 +70,8 @@ class ModelRouter:
             if not models.split.shares:
                 return live, request
             chosen = models.by_name[models.split.choose(request.request_id, body)]
+            if isinstance(chosen.recommender, SourcedRecommender):
+                chosen = self._own  # a recommender has a share of the Recommend requests only
             return chosen, request if chosen is live else chosen.decode(body)
         found = models.find(request.model)
         if found is None:

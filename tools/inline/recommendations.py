@@ -10,6 +10,7 @@ import numpy as np
 from trilith.base.errors import SpecError
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.models.recommender import Recommending
+from trilith.model.recommender.tables import ITEMS
 from trilith.ps.state.names import name_tables_in
 from trilith.serving.predict.given_histories import user_histories
 from trilith.serving.predict.query import rules_of
@@ -72,7 +73,11 @@ class InlineRecommender:
             self._loaded_at = trained
         best = recommender.recommend(request, context)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
-        return recommendation_from(prediction, best.items, best.among, best.reasons)
+        among = best.among
+        if not isinstance(recommender, Recommender):
+            # No replica holds the table, which has one more row for the counts of all items.
+            among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
+        return recommendation_from(prediction, best.items, among, best.reasons)
 
     def _items(self) -> U64:
         """Return the feature IDs of all items whose original ID is stored."""

@@ -1,0 +1,222 @@
+"""Sessions, guests, similar items and reasons, for both kinds of job and through every client."""
+
+import json
+import pickle
+import threading
+import urllib.error
+import urllib.request
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+import trilith
+from tests.conditions import until
+from tests.e2e.serving import serving
+from trilith.cli.app import app
+from trilith.job import load_job
+from trilith.job.document import read_document
+from trilith.job.planner import resolve
+from trilith.serving.client import PredictClient
+from trilith.serving.errors import BadRequestError
+
+pytestmark = pytest.mark.system
+
+ITEMS, BEGIN_S = 20, 1_700_000_000
+READ = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 3}
+# In the order of time. The guest's items are 1, 5 and 9, and the user's are 3 and 7.
+LOGIN = [("anon", 1), ("ada", 3), ("anon", 5), ("ada", 7), ("anon", 9)]
+
+
+def log():
+    """Each user likes either the even items or the odd ones."""
+    rng = np.random.default_rng(0)
+    users, items = rng.integers(2_000, size=12_000), rng.integers(ITEMS, size=12_000)
+    rows = [
+        (f"u{user}", item, user % 2 == item % 2) for user, item in zip(users, items, strict=True)
+    ]
+    rows += [(user, item, True) for user, item in LOGIN]
+    return [
+        {"ts": BEGIN_S + at, "user": user, "item": int(item), "click": int(click)}
+        for at, (user, item, click) in enumerate(rows)
+    ]
+
+
+def trained(kind):
+    if kind == "recommender":
+        return trilith.Model(kind, time="ts").fit([one for one in log() if one["click"]])
+    keys = {"features": ["user", "item", READ], "serve": {"recommend": {"item": "item"}}}
+    return trilith.Model(kind, label="click", time="ts", **keys).fit(log())
+
+
+@pytest.fixture(scope="module", params=["recommender", "fm"])
+def model(request):
+    return trained(request.param)
+
+
+@pytest.fixture(scope="module")
+def servers(model, tmp_path_factory):
+    """Serve the saved model, and yield its gRPC address and its HTTP URL."""
+    folder = tmp_path_factory.mktemp("saved")
+    model.save(folder)
+    served = model.settings.get("serve", {}) | {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}
+    keys = read_document(folder / "job.yaml", {}).root
+    (folder / "http.yaml").write_text(json.dumps({**keys, "serve": served, "admin": None}))
+    with serving(resolve(load_job(folder / "http.yaml"))) as run:
+        with trilith.Client(run.addresses, timeout_s=60.0) as client:
+            until(lambda: client.recommend().among == ITEMS, "all items are known")
+        yield run.addresses[0], run.fleet.replica_processes[0].http_url
+
+
+def post(url, body):
+    try:
+        with urllib.request.urlopen(url, json.dumps(body).encode(), timeout=60) as response:
+            return json.load(response)
+    except urllib.error.HTTPError as error:
+        with error:
+            return json.load(error)
+
+
+def left_out(found):
+    return set(range(ITEMS)) - set(map(int, found.items))
+
+
+@pytest.mark.parametrize("session", [[2, 4], [1, 3]])
+def test_a_session_personalizes_a_visitor_without_an_id(model, session):
+    found = model.recommend(session=session, k=4)
+    assert {int(item) % 2 for item in found.items} == {session[0] % 2}
+    assert set(found.reasons) <= {f"after {item}" for item in session}
+    assert left_out(model.recommend(session=range(7), k=ITEMS)) == set(range(7))
+
+
+def test_an_unknown_user_or_item_gets_popular_items(model):
+    for found in (model.recommend("nobody", 3), model.recommend(k=3), model.similar("nothing", 3)):
+        assert found.reasons == ("popular",) * 3
+
+
+def test_a_guests_history_is_merged_at_login(model):
+    assert left_out(model.recommend("ada", ITEMS)) == {3, 7}
+    assert left_out(model.recommend(k=ITEMS, guest="anon")) == {1, 5, 9}
+    assert left_out(model.recommend("ada", ITEMS, guest="anon", session=[0])) == {0, 1, 3, 5, 7, 9}
+    assert model.recommend("ada", guest="ada").items == model.recommend("ada").items
+    assert not left_out(model.recommend("ada", ITEMS, guest="anon", include_had=True))
+
+
+def test_histories_are_merged_in_the_order_of_time_and_can_be_given_by_name():
+    model = trained("fm")
+    merged = model.recommend("ada", ITEMS, guest="anon", include_had=True)
+    assert merged.reasons[merged.items.index("7")] == "seen before"
+    for given in (
+        model.recommend("ada", ITEMS, session=[5, 7, 9], include_had=True),
+        model.recommend({"user": "ada", "read": [9, 7, 5, 0]}, ITEMS, include_had=True),
+    ):
+        assert given.items == merged.items
+        np.testing.assert_allclose(given.probabilities, merged.probabilities, atol=1e-6)
+    assert left_out(model.recommend({"read": [9, 7, 5, 0]}, ITEMS)) == {9, 7, 5, 0}
+
+
+def test_similar_items_are_those_of_the_same_taste(model):
+    found = model.similar(3, 4, exclude=[5])
+    assert {int(item) % 2 for item in found.items} == {1}
+    assert not {"3", "5"} & set(found.items)
+    assert found.reasons == ("similar to 3",) * 4
+
+
+def test_an_id_means_the_same_in_every_type(model):
+    expected = model.recommend(session=[2, 4], exclude=6).items
+    for session in (["2", "4"], np.array([2.0, 4.0]), iter([2, None, 4])):
+        assert model.recommend(session=session, exclude=["6"]).items == expected
+
+
+def test_recommendations_follow_training_without_a_thread(model):
+    own, threads = pickle.loads(pickle.dumps(model)), threading.active_count()  # noqa: S301
+    assert own.recommend("ada").items == model.recommend("ada").items
+    event = {"ts": BEGIN_S + 12_100, "user": "cy", "click": 1}
+    own.learn_one({**event, "item": 11})
+    own.partial_fit([{**event, "item": 13}, {**event, "user": "bo", "item": "new"}])
+    assert set(own.recommend("cy", 99).items) == {*map(str, range(ITEMS)), "new"} - {"11", "13"}
+    assert threading.active_count() == threads
+
+
+def test_every_client_gets_the_models_response(model, servers):
+    address, url = servers
+    command = ["recommend", "-t", address, "--timeout", "60", "-k", "5", "--exclude", "11"]
+    options = {"k": 5, "exclude": [11]}
+    visit = {"session": [13, 15], "guest": "anon", **options}
+    flags = ["-x", "user=ada", "--session", "13", "--session", "15", "--guest", "anon"]
+    with trilith.Client(address, timeout_s=60.0) as client:
+        cases = [
+            (
+                model.recommend("ada", **visit),
+                client.recommend({"user": "ada"}, **visit),
+                post(f"{url}/v1/recommend", {"context": {"user": "ada"}, **visit}),
+                flags,
+            ),
+            (
+                model.similar(3, **options),
+                client.similar(3, **options),
+                post(f"{url}/v1/similar", {"similar_to": 3, **options}),
+                ["--similar-to", "3"],
+            ),
+        ]
+    for expected, over_grpc, over_http, own in cases:
+        assert (over_grpc.items, over_grpc.reasons) == (expected.items, expected.reasons)
+        assert over_grpc.among == expected.among == ITEMS
+        printed = json.loads(CliRunner().invoke(app, [*command, *own, "--json"]).output)
+        for found in (over_http, printed):
+            assert (*found["items"], *found["reasons"]) == (*expected.items, *expected.reasons)
+            np.testing.assert_allclose(found["probabilities"], expected.probabilities, atol=1e-5)
+        assert expected.reasons[0] in CliRunner().invoke(app, [*command, *own]).output
+
+
+@pytest.mark.parametrize(
+    ("route", "body", "message"),
+    [
+        ("recommend", {"session": [1] * 10_001}, "session has 10001 items"),
+        ("recommend", {"session": [[1]]}, "use strings or numbers"),
+        ("similar", {"similar_to": [1] * 10_001}, "similar_to has 10001 items"),
+        ("similar", {"similar_to": [None]}, "send at least one ID"),
+    ],
+)
+def test_a_server_rejects_wrong_lists(servers, route, body, message):
+    assert message in post(f"{servers[1]}/v1/{route}", body)["error"]["message"]
+
+
+def test_predict_takes_a_history_by_its_name_or_points_to_recommend(model, servers):
+    with PredictClient(servers[0], timeout_s=60.0) as client:
+        if "label" not in model.settings:
+            with pytest.raises(trilith.PredictError, match="use Recommend"):
+                client.predict({}, [{"item": 1}])
+            return
+        expected = model.recommend(session=[2, 4], k=3)
+        found = client.predict({"read": [4, 2]}, [{"item": item} for item in expected.items])
+        np.testing.assert_allclose(found.probabilities, expected.probabilities, atol=1e-6)
+        with pytest.raises(trilith.PredictError, match="send it in the context"):
+            client.predict({}, [{"read": [4]}])
+
+
+def test_wrong_calls_are_told_what_to_change():
+    rows = [one for one in log()[:50] if one["click"]]
+    model = trilith.Model("recommender")
+    with pytest.raises(trilith.NotFittedError, match="recommend needs a trained model"):
+        model.recommend("ada")
+    plain = {"label": "click", "features": ["user", "item"]}
+    linear = trilith.Model("logistic", serve={"recommend": {"item": "item"}}, **plain).fit(
+        log()[:50]
+    )
+    for call, error, message in (
+        (lambda: model.predict(rows), trilith.SpecError, "call recommend or similar"),
+        (lambda: model.predict_one(rows[0]), trilith.SpecError, "call recommend or similar"),
+        (lambda: model.learn_one(rows[0], 1), trilith.SpecError, "takes no labels"),
+        (
+            lambda: trilith.Model(**plain).fit(log()[:50]).similar(1),
+            trilith.SpecError,
+            "no item feature",
+        ),
+        (lambda: linear.similar(1), BadRequestError, "has no embeddings"),
+        (lambda: linear.recommend("ada", guest="anon"), BadRequestError, "stores no history"),
+        (lambda: linear.recommend("ada", guest=[1, 2]), BadRequestError, "send one"),
+        (lambda: linear.recommend("ada", 2.5), BadRequestError, "must be an integer"),
+    ):
+        with pytest.raises(error, match=message):
+            call()
