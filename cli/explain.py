@@ -124,8 +124,11 @@ def _plan(job_file: Path, store: str | None) -> Plan:
     from trilith.job import load_job
     from trilith.job.open_source import NoSource
     from trilith.job.planner import resolve
+    from trilith.job.resolve_recommender import reject_recommender
 
-    return resolve(load_job(job_file), source=NoSource(), store=store)
+    job = load_job(job_file)
+    reject_recommender(job, "explain", "`trilith recommend` gives a reason for each item")
+    return resolve(job, source=NoSource(), store=store)
 
 
 class _Slate(NamedTuple):

@@ -132,6 +132,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         feature_facts,
         model_facts,
         names_facts,
+        recommender_facts,
         statistics_facts,
         status_page_facts,
         store_facts,
@@ -175,6 +176,8 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
             f"{formatting.size(table.bytes_per_million)} per million rows with the index",
         )
         line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
+    if state := recommender_facts(plan):
+        line("state", state)
     if plan.examples.named:
         line("names", names_facts(plan))
     if train.unique is not None:
@@ -221,11 +224,12 @@ def _show_data(screen: Console, found: DataFacts) -> None:
         )
     if found.examples:
         several = "" if found.examples == found.usable else f" {found.examples:,} examples,"
-        if found.positives is None:
-            reported = f"mean label {formatting.amount(found.mean_label)}"
-        else:
-            reported = f"{found.positives / found.examples:.1%} positive"
-        line(f"  {found.usable:,} records are usable:{several} {reported}")
+        reported = ""
+        if found.positives is not None:
+            reported = f":{several} {found.positives / found.examples:.1%} positive"
+        elif found.mean_label is not None:
+            reported = f":{several} mean label {formatting.amount(found.mean_label)}"
+        line(f"  {found.usable:,} records are usable{reported}")
     else:
         line("  no record is usable")
     if found.retimed:

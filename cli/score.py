@@ -98,8 +98,10 @@ def score(
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
+        from trilith.job.resolve_recommender import reject_recommender
 
         job = load_job(job_file)
+        reject_recommender(job, "score", "get its top items with `trilith recommend`")
         with _at_a_path(file) as path:
             counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
     _print_summary(out, counts, last, as_json=as_json)

@@ -228,7 +228,9 @@ class _SampleTotals:
             records=self._records,
             usable=self._records - self._unusable,
             examples=self._examples,
-            positives=None if of_numbers else round(self._labels),
+            positives=None
+            if of_numbers or not self._plan.train.metrics.has_labels
+            else round(self._labels),
             mean_label=self._labels / self._labelled if of_numbers and self._labelled else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,

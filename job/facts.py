@@ -9,6 +9,7 @@ from trilith.base.redaction import printable_url
 from trilith.base.units import format_duration, format_size
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
+from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.inspection import describe_optimizer
 from trilith.ps.kernels import index
@@ -92,6 +93,18 @@ def names_facts(plan: Plan) -> str:
     named = ", ".join(feature.name for feature in plan.examples.named)
     size = _table_facts(table, ()).bytes_per_million / 1e6
     return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
+
+
+def recommender_facts(plan: Plan) -> str:
+    """Describe the memory of a recommender's state tables, or return "" for another model."""
+    sizes = {
+        one.name: _table_facts(one, ()).bytes_per_million / 1e6 for one in plan.shards[0].tables
+    }
+    if NEIGHBORS not in sizes:
+        return ""
+    item = 2 * sizes[NEIGHBORS] + sizes[ITEMS]
+    seen = f", {sizes[SEEN]:.0f} per pair of a user and an item" if SEEN in sizes else ""
+    return f"up to {item:,.0f} bytes per item, {sizes[USERS]:,.0f} per user{seen}, in each replica as well"
 
 
 def unique_facts(plan: Plan) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.event_time import EventTimeSpec
+from trilith.model.recommender.events import EventWeights
 from trilith.model.slates import is_in_slate, slate_keys
 from trilith.ps.stream import title_of
 
@@ -23,6 +24,8 @@ _LEAST_IDS = 30
 def check_undeclared(poll: DataPreview) -> Iterator[str]:
     """Warn if consecutive records look like one slate but the job names no slate column, which leaks labels."""
     examples, features = poll.examples, poll.examples.features
+    if isinstance(examples.label, EventWeights):
+        return  # a recommender has no slates
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
         return

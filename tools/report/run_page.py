@@ -68,7 +68,7 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
         *(own if run.metrics.spec.has_labels else ()),
         Tile("Examples", f"{final.examples:,}", formatting.rate(per_s) if per_s else "trained on"),
         Tile(
-            "Embeddings",
+            "Embeddings" if run.metrics.spec.has_labels else "Users and items",
             f"{final.rows:,}",
             f"{final.rows_admitted:,} admitted, {final.rows_expired:,} expired",
         ),

@@ -45,7 +45,8 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
             _calibration_plot(run, points),
         ]
     if len(run.history) >= _LEAST_LOOKS:
-        plots += [rows_plot(run.history), speed_plot(run.history)]
+        plots += [rows_plot(run.history)] if run.metrics.spec.has_labels else []
+        plots.append(speed_plot(run.history))
     return tuple(plots)
 
 
