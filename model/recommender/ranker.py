@@ -93,7 +93,7 @@ class Ranker:
         weights, squares = parameters[:, : _HIDDEN + 1], parameters[:, _HIDDEN + 1 :]
         gradient = np.zeros_like(weights)
         gradient[0, :_HIDDEN] = both[:_HIDDEN] @ slopes
-        np.sign(both, out=both)
+        np.greater(both, 0, out=both, casting="unsafe")
         both[_HIDDEN] = 1
         gradient[1:] = (x * slopes) @ both.T
         gradient[1:, :_HIDDEN] *= weights[0, :_HIDDEN]

@@ -75,7 +75,8 @@ class Popular(CandidateSource):
         return {BEST: StateUpdate(self._keys[lists], entries)}
 
     def most(self, requests: Requests, k: int) -> int:
-        return min(max(self._LIMIT, 2 * k) + int(requests.forgotten.max()), 5 * BEST_ITEMS)
+        spare = 0 if self.state.repeats else min(int(requests.forgotten.max()), 2 * self._LIMIT)
+        return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> None:
         items = np.unique(doubles(pull({BEST: self._keys})[BEST])[:, ::2]).astype(np.int64) - 1
