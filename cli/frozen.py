@@ -88,6 +88,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
     from trilith.cli.run_setup import exit_if_compiling, unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events
+    from trilith.model.models.recommender import Recommending
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
@@ -108,6 +109,10 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
         raise typer.BadParameter(
             "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
             "the servers that clients call"
+        )
+    if (part or addresses) and isinstance(plan.make_model(), Recommending):
+        raise typer.BadParameter(
+            "a recommender needs all its state in each server; remove --part and --parts"
         )
     if (part or addresses) and config.processes > 1:
         raise typer.BadParameter(

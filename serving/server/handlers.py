@@ -249,7 +249,8 @@ class ModelHandlers:
             self.turns.release()
         request_id = request.request_id
         if self._impressions is not None and best.items:
-            request_id = self._impressions.offer(best.query, best.prediction, request_id, caller)
+            shown = replace(best.query, is_ordered=True)
+            request_id = self._impressions.offer(shown, best.prediction, request_id, caller)
         if self._answers is not None:
             self._answers.inc()
         prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))

@@ -251,7 +251,8 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
-        order = np.lexsort((-scores, requests))
+        is_ordered = np.array([one.query.is_ordered for one in responded])[requests]
+        order = np.lexsort((np.where(is_ordered, 0, -scores), requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
             order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]

@@ -67,9 +67,9 @@ class ModelRouter:
         live = models.live
         request = live.decode(body)
         if not request.model:
-            if not models.split.shares:
-                return live, request
-            chosen = models.by_name[models.split.choose(request.request_id, body)]
+            chosen = live
+            if models.split.shares:
+                chosen = models.by_name[models.split.choose(request.request_id, body)]
             if isinstance(chosen.recommender, SourcedRecommender):
                 chosen = self._own  # a recommender has a share of the Recommend requests only
             return chosen, request if chosen is live else chosen.decode(body)

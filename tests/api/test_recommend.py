@@ -13,12 +13,19 @@ from typer.testing import CliRunner
 import trilith
 from tests.conditions import until
 from tests.e2e.serving import serving
+from tests.e2e.shop import stored
+from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.document import read_document
 from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
+from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import BadRequestError
+from trilith.serving.server.handlers import ModelHandlers
+from trilith.serving.server.impressions import ImpressionSink
+from trilith.serving.server.server import PredictServer
+from trilith.serving.server.traffic_split import TrafficSplit
 
 pytestmark = pytest.mark.system
 
@@ -213,6 +220,7 @@ def test_wrong_calls_are_told_what_to_change():
             trilith.SpecError,
             "no item feature",
         ),
+        (lambda: linear.recommend(["ada", "bo"]), trilith.SpecError, "takes one user"),
         (lambda: linear.similar(1), BadRequestError, "has no embeddings"),
         (lambda: linear.recommend("ada", guest="anon"), BadRequestError, "stores no history"),
         (lambda: linear.recommend("ada", guest=[1, 2]), BadRequestError, "send one"),
@@ -220,3 +228,35 @@ def test_wrong_calls_are_told_what_to_change():
     ):
         with pytest.raises(error, match=message):
             call()
+
+
+def stored_predictor(kind, folder):
+    trained(kind).save(folder)
+    predictor = stored(folder / "job.yaml").predictor(SystemClock())
+    predictor.name = kind
+    return predictor
+
+
+def test_similar_items_are_logged_in_the_order_of_the_response(tmp_path):
+    written = []
+    sink = ImpressionSink(ImpressionSettings(item="item"), written.append)
+    with (
+        PredictServer(stored_predictor("fm", tmp_path), SystemClock(), impressions=sink) as server,
+        PredictClient(server.target, timeout_s=60.0) as client,
+    ):
+        found = client.similar(3, 15)
+    assert (np.diff(found.probabilities) > 0).any()
+    rows = [row for batch in written for row in batch.to_pylist()]
+    assert [(row["position"], row["item"]) for row in rows] == [*enumerate(found.items)]
+
+
+@pytest.mark.parametrize(
+    "split", [TrafficSplit("fm", {"recommender": 1.0}), TrafficSplit("recommender")]
+)
+def test_a_recommender_takes_no_predict_requests_from_the_jobs_own_model(tmp_path, split):
+    with PredictServer(stored_predictor("fm", tmp_path / "own"), SystemClock()) as server:
+        other = stored_predictor("recommender", tmp_path / "other")
+        server.router.serve([ModelHandlers(other, server.metrics, SystemClock(), 100)], split)
+        with PredictClient(server.target, timeout_s=60.0) as client:
+            assert client.predict({"read": [1]}, [{"item": 3}]).model == "fm"
+            assert client.recommend({"read": [1]}).model == "recommender"

@@ -9,6 +9,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+import numpy as np
 import pyarrow as pa
 import yaml
 
@@ -176,8 +177,10 @@ class Model:
         after training reads all items. Raises BadRequestError for an invalid argument.
         """
         recommender = self._recommender("recommend")
-        if hasattr(user, "items"):
+        if hasattr(user, "items") and all(isinstance(name, str) for name, _ in user.items()):
             context = _record(user)
+        elif np.ndim(user):
+            raise SpecError("recommend takes one user; call it once for each user")
         else:
             context = {} if user is None else {recommender.user_column(): plain_value(user)}
         request = recommend_request(context, k, where, exclude, session=session, guest=guest)
