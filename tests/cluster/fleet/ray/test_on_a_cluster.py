@@ -19,6 +19,8 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
+import trilith
+from tests.api.clicks import IDS, clicks, model_of
 from tests.conditions import until
 from tests.e2e import shop
 from tests.e2e.jobs import write_job
@@ -296,6 +298,25 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
                 "it recommends the same",
             )
         run.finish()
+
+
+@pytest.mark.parametrize("shards", [2, *more([1])])
+def test_a_saved_model_is_served_with_its_own_predictions(
+    cluster: Cluster, tmp_path: Path, shards: int
+) -> None:
+    columns, serve = [*IDS, "price", "tags"], {"listen": "127.0.0.1:0"}
+    model, rows = model_of(features=columns, serve=serve).fit(clicks(3_000)), clicks(20, seed=1)
+    model.save(tmp_path)
+    spread = ProcessCounts(shards=shards, workers=1, replicas=1)
+    with on(cluster, JobText.read(tmp_path / "job.yaml", spread=spread, serve=True)) as run:
+        until(lambda: run.follow(threading.Event(), lambda _: None).serving, "a replica is there")
+        addresses = run.follow(threading.Event(), lambda _: None).serving
+        with PredictClient(addresses, timeout_s=TIMEOUT_S) as client:
+            until(lambda: client.get_model().ready, "the replica is ready")
+            served = client.predict({}, rows.select(columns).to_pylist()).probabilities
+        run.finish()
+    assert [*served] == pytest.approx(model.predict(rows), abs=1e-6)
+    assert trilith.load(tmp_path).predict(rows) == pytest.approx(model.predict(rows), abs=1e-6)
 
 
 def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(
