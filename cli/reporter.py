@@ -211,6 +211,8 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(f"late {progress.late:,}")
     if progress.repeated:
         parts.append(f"repeated {progress.repeated:,}")
+    if progress.catalog_updates:
+        parts.append(f"catalog updates {progress.catalog_updates:,}")
     if progress.batches_dropped:
         parts.append(f"batches dropped {progress.batches_dropped:,}")
     if state_text(progress) != _TRAINING:
@@ -266,6 +268,8 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         foot.append(f"late {progress.late:,}")
     if progress.repeated:
         foot.append(f"repeated {progress.repeated:,}")
+    if progress.catalog_updates:
+        foot.append(f"catalog updates {progress.catalog_updates:,}")
     if progress.batches_dropped:
         foot.append(f"batches dropped {progress.batches_dropped:,}")
     if progress.store is not None:

@@ -26,6 +26,7 @@ class RunProgress:
     retimed: Examples whose event time was far ahead and was replaced by their neighbors'.
     repeated: Duplicates that were skipped. passed_over: Records skipped by request or as non-events
         (deletes).
+    catalog_updates: Records that only changed the attributes of an ID.
     window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
     staleness_*: Seconds from reading an example to serving its update, over recent model updates.
     saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
@@ -71,6 +72,7 @@ class RunProgress:
     underperformance: Underperformance | None = None
     retrieval: RetrievalSummary | None = None
     has_labels: bool = True
+    catalog_updates: int = 0
 
     @property
     def finished(self) -> bool:

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
-from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE, TIME, JoinSpec, LabelSpec
+from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, SCORE, TIME, JoinSpec, LabelSpec
 from trilith.job.document import ErrorLocations
 from trilith.job.job_columns import named_columns
 from trilith.job.join import MOST_PARTITIONS
 from trilith.job.live_sources import EmbeddedLogSource
 from trilith.job.open_kafka import check_registry, client_settings, registry_of
+from trilith.job.resolve_examples import update_rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -192,6 +193,7 @@ def open_join(
             more_sinks=streams.sinks[1:],
             partitioned_by=settings.train.metrics.impression_column or REQUEST,
             partitioner=streams.partitioner,
+            updates=update_rule(job, (REQUEST, ACTION)),
         )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.ingest.sources.passes import name_in_source
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_recommender import event_weights
+from trilith.model.catalog_updates import UpdateRule
 from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
@@ -121,6 +122,7 @@ def feature_spec(
                 if (value := getattr(section, "in_requests", None)) is not None
             },
             recommended=_recommended(job, features.values(), errors),
+            drawn=drawn_items(job),
         )
 
 
@@ -131,6 +133,7 @@ def _recommended(
     JobFileError.
     """
     settings, path = job.settings, ("serve", "recommend")
+    _check_available(job, features, errors)
     if isinstance(settings.model, RecommenderModel):
         return settings.model.item
     if settings.serve.recommend is None:
@@ -154,6 +157,43 @@ def _recommended(
             f"carry{did_you_mean(item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
         )
     return item
+
+
+def _check_available(job: LoadedJob, features: Collection[Feature], errors: ErrorLocations) -> None:
+    """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
+    section = job.settings.serve.recommend
+    if section is None or section.available is None:
+        return
+    own = (one for one in features if one.attribute_of == section.item)
+    allowed = [one.name for one in own if not (one.is_vector or one.has_many)]
+    if section.available not in allowed:
+        errors.reject(
+            ("serve", "recommend", "available"),
+            f"found {section.available}, which is not a categorical or numeric feature with "
+            f"attribute_of: {section.item}{did_you_mean(section.available, allowed)}; allowed: "
+            f"{', '.join(allowed) or 'none'}",
+        )
+
+
+def drawn_items(job: LoadedJob) -> tuple[int, int] | None:
+    """Return `per_record` and `pool` of negatives.draw, if it draws the items that the job recommends."""
+    settings = job.settings
+    draw = None if settings.negatives is None else settings.negatives.draw
+    if draw is None or (section := settings.serve.recommend) is None:
+        return None
+    own = (one.feature() for one in settings.features if one.name == section.item)
+    is_drawn = any(name in draw.columns for one in own for name in one.columns)
+    return (draw.per_record, draw.pool) if is_drawn else None
+
+
+def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
+    """Return the test for catalog updates among raw records, or None if the job can have none."""
+    settings = job.settings
+    if settings.explode is not None:
+        return None
+    computed = {name: one.of for name, one in (settings.computed or {}).items()}
+    missing = USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ())
+    return UpdateRule.of([one.feature() for one in settings.features], labels, computed, missing)
 
 
 def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.job.open_source import open_source
+from trilith.job.resolve_examples import drawn_items, update_rule
 from trilith.model.calibration import NegativeSampling
 from trilith.model.explode import LABEL
 
@@ -75,4 +76,4 @@ def open_with_negatives(
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
     source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
-    return with_negatives(source, draw)
+    return with_negatives(source, draw, None if drawn_items(job) is None else update_rule(job, ()))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.job.open_join import tallied_columns
 from trilith.job.resolve_examples import has_clock
 from trilith.model.features import ENRICHERS
+from trilith.model.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import name_tables_in
 from trilith.ps.state.tables import state_table
@@ -57,7 +58,7 @@ def with_state_tables(
         tables.append(features.statistics.table_spec(slots))
     # If several tables have a slot, the TTL of the last one applies.
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
-    for one in features.enrichers:
+    for one in (*features.enrichers, *retrieval_logs(features)):
         if one is not features.statistics:
             width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
             if (before := stored.get(one.table)) is not None:

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules, Unjoined
+from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.job.job_columns import named_columns
 from trilith.job.live_sources import EmbeddedLogSource
 from trilith.job.open_join import JOINER_STATE, streams_folder
-from trilith.job.resolve_examples import draws_negatives, event_time_of
+from trilith.job.resolve_examples import draws_negatives, event_time_of, update_rule
 from trilith.model.event_time import OffsetClock
 
 if TYPE_CHECKING:
@@ -114,7 +115,8 @@ def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
             others |= {_ACTIONS}
         else:
             unjoined = Unjoined(_ACTIONS, reason, JOINER_STATE)
-    return StreamRules(source_rules, join_rules, others, misplaced, unjoined)
+    updates = update_rule(job, _label_columns(job) if join is None else (REQUEST, ACTION))
+    return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
 
 
 def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:

@@ -21,10 +21,12 @@ from trilith.model.errors import FeatureError
 from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.recommender import Recommending
+from trilith.model.retrieval_logs import retrieval_logs
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard import Shard
+from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import describe
@@ -37,7 +39,7 @@ from trilith.serving.replica.row_store import TableStore
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics
-from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learners import BatchLearner, Ready
@@ -85,6 +87,10 @@ def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
     else:
         heads = len(plan.examples.label.loss.heads)
         learner = BatchLearner(model, client, 0, stages)
+    if logs := retrieval_logs(features):
+        learner = LoggingLearner(learner, logs)
+    if features.recommended is not None and plan.examples.update_rule is not None:
+        keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     learner = EnrichingLearner(learner, client, layout, features.enrichers)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
     if plan.train.metrics.frozen_s is not None and is_alone:

@@ -7,23 +7,30 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.arrow import is_list, nulls, plain
 from trilith.model.batch import Batch, FidColumn
+from trilith.model.catalog_updates import UpdateRule
 from trilith.model.event_time import OffsetClock
+from trilith.model.features.categorical import MultiValued
+from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
+from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
+from trilith.model.recommender.events import EventWeights
 from trilith.model.slates import DRAWN_SLATE
-from trilith.model.values import shown
+from trilith.model.values import shown, texts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     import pyarrow as pa
 
-    from trilith.base.arrays import F32, F64, I64
+    from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.model.calibration import NegativeSampling
     from trilith.model.checks import ColumnCheckSection
     from trilith.model.event_time import EventTimeSpec
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import FeatureSpec, ValueFeature
+    from trilith.model.features.rows import Rejection
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
     from trilith.model.sample_weights import WeightSpec
@@ -129,9 +136,12 @@ class ExampleSpec:
             numbers = statistics.numbers_of(rows)
         extracted = self.features.extract(columns, event_ts_us)
         rejections = {**extracted.rejections, **rows.rejections}
+        ids = extracted.columns
+        if isinstance(self.label, EventWeights):
+            ids = self._clearing(ids, rows, labels == 0)
         batch = Batch(
             size=extracted.size,
-            columns=extracted.columns,
+            columns=ids,
             dense=extracted.dense,
             event_ts_us=event_ts_us,
             labels=labels,
@@ -140,16 +150,84 @@ class ExampleSpec:
             weights=weights,
             exact=self.features.exact_numbers(rows),
         )
-        if not rejections:
-            return Assembled(batch, (), numbers)
-        bad_rows = [
-            BadRow(row, found.reason, shown(columns.column(found.column)[row]))
-            for row, found in sorted(rejections.items())
-        ]
-        good = np.ones(batch.size, np.bool_)
-        good[[bad.row for bad in bad_rows]] = False
-        numbers = None if numbers is None else numbers[good]
-        return Assembled(select(batch, np.flatnonzero(good)), bad_rows, numbers)
+        return _without(batch, numbers, rejections, columns)
+
+    @property
+    def update_rule(self) -> UpdateRule | None:
+        """The test for catalog updates, or None if the job can have none."""
+        if self.explode is not None or not self.features.is_live:
+            return None
+        spec = self.features
+        computed = {one.name: one.of for one in spec.computed}
+        return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing)
+
+    def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> Assembled:
+        """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
+        spec, size = self.features, columns.num_rows
+        columns, _ = spec.with_computed(columns)
+        rows = InputRows(columns, event_ts_us, spec.missing)
+        owners = {one.attribute_of for one in spec.features}
+        own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
+        own = [one for one in own if one.attribute_of in {None, *(f.name for f in own)}]
+        described = replace(spec, features=tuple(own), enrichers=(), held={})
+        for name in self.checks.keys() & described.columns:
+            checked = rows.aside()
+            self.checks[name].apply(name, checked)
+            rows.rejections |= {at: r for at, r in checked.rejections.items() if not r.is_missing}
+        extracted = spec.extract(columns, event_ts_us)
+        ids = self._clearing(extracted.columns, rows, np.ones(size, np.bool_))
+        for one in (one for one in described.with_fids if one.name in owners):
+            fids, problem = (
+                ids[one.name].fids,
+                "is a placeholder, whose attributes cannot be stored",
+            )
+            rows.reject(is_anonymous(fids) & ~is_missing(fids), one.name, one.columns[0], problem)
+        heads = len(self.label.loss.heads)
+        batch = Batch(
+            *(size, ids, extracted.dense, event_ts_us),
+            labels=np.zeros((size, heads) if heads else size, np.float32),
+            weights=None if self.weight is None else np.zeros(size, np.float32),
+            exact=spec.exact_numbers(rows),
+        )
+        rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
+        numbers = np.full((size, len(spec.counted_numbers)), np.nan)
+        return _without(batch, numbers if spec.counted_numbers else None, rejections, columns)
+
+    def _clearing(
+        self, columns: Mapping[str, FidColumn], rows: InputRows, is_update: Bool
+    ) -> Mapping[str, FidColumn]:
+        """Mark the empty lists of catalog updates, which clear an attribute (model.features.attribute_lists)."""
+        found = dict(columns)
+        for one in self.features.features:
+            if isinstance(one, MultiValued) and one.attribute_of and is_update.any():
+                is_cleared = is_update & (found[one.name].lengths == 0) & _are_lists(rows, one)
+                marks = np.full(rows.size, missing_fid(slot_prefix(one.name, one.slot)))
+                found[one.name] = found[one.name].replaced(is_cleared, FidColumn(marks))
+        return found
+
+
+def _are_lists(rows: InputRows, feature: MultiValued) -> Bool:
+    """Return which rows hold a list, even an empty one, as opposed to a missing value."""
+    column = plain(rows.column(feature.name, feature.column))
+    if is_list(column.type):
+        return ~nulls(column)
+    return np.array([text == "[]" for text in texts(column)[0].to_pylist()], np.bool_)
+
+
+def _without(
+    batch: Batch, numbers: F64 | None, rejections: Mapping[int, Rejection], columns: pa.RecordBatch
+) -> Assembled:
+    """Separate the rejected rows of a batch from the others."""
+    if not rejections:
+        return Assembled(batch, (), numbers)
+    bad_rows = [
+        BadRow(row, found.reason, shown(columns.column(found.column)[row]))
+        for row, found in sorted(rejections.items())
+    ]
+    good = np.ones(batch.size, np.bool_)
+    good[[bad.row for bad in bad_rows]] = False
+    numbers = None if numbers is None else numbers[good]
+    return Assembled(select(batch, np.flatnonzero(good)), bad_rows, numbers)
 
 
 def select(batch: Batch, rows: I64) -> Batch:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.model.calibration import NegativeSampling
     from trilith.ps.stream import Spans
 
@@ -56,6 +56,18 @@ class FidColumn:
         np.cumsum(lengths, out=offsets[1:])
         within = np.arange(offsets[-1]) - np.repeat(offsets[:-1], lengths)
         return FidColumn(self.fids[np.repeat(begins, lengths) + within], offsets)
+
+    def only(self, kept: Bool) -> FidColumn:
+        """Return a multi-valued column with only the IDs that the mask `kept` (bool[m]) selects."""
+        if kept.all():
+            return self
+        before = np.zeros(len(kept) + 1, np.int64)
+        np.cumsum(kept, out=before[1:])
+        return FidColumn(self.fids[kept], before[self.offsets])
+
+    def replaced(self, rows: Bool, other: FidColumn) -> FidColumn:
+        """Return the column with the IDs of `other` for the examples that the mask `rows` selects."""
+        return FidColumn.concatenated([self, other]).take(np.arange(len(rows)) + rows * len(rows))
 
     @staticmethod
     def concatenated(columns: Sequence[FidColumn]) -> FidColumn:

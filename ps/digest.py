@@ -12,6 +12,9 @@ from trilith.ps.state.legacy import unordered_width
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
 
+# State tables that only top-k retrieval reads (model.retrieval_logs). They are no part of the model.
+HAD, DRAWN = "@had", "@drawn"
+
 
 def digest_of(base: Block) -> str:
     """Return a hex digest of a shard's rows, admission filters, dense variables, offsets and event time.
@@ -21,7 +24,8 @@ def digest_of(base: Block) -> str:
     """
     digest = xxhash.xxh3_128()
     for name, rows in sorted(base.tables.items()):
-        _digest_rows(digest, name, rows)
+        if name not in (HAD, DRAWN):
+            _digest_rows(digest, name, rows)
         if name in base.filters:
             _digest_filter(digest, base.filters[name])
     for name, variable in sorted(base.dense.items()):

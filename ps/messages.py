@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
 from trilith.base.errors import ShapeError
 from trilith.ps.kernels.losses import LOGISTIC
 from trilith.ps.optimizers.kalman import BASE_RATE
@@ -33,11 +35,17 @@ class RowGradients:
 class StateUpdate(NamedTuple):
     """Rows to merge into a state table. fids: uint64[n], unique. rows: float32[n, width].
 
-    For a table with an EntryRule, `rows` holds entries, and `fids` may repeat.
+    For a table with an EntryRule, `rows` holds entries, and `fids` may repeat. For an embedding table, see
+    keeping().
     """
 
     fids: U64
     rows: F32
+
+    @classmethod
+    def keeping(cls, fids: U64) -> StateUpdate:
+        """Return the update of an embedding table that creates these rows or renews their TTL, and trains none."""
+        return cls(fids, np.empty((len(fids), 0), np.float32))
 
     def check(self, table: str) -> None:
         """Raise ShapeError unless there is one row for each feature ID."""

@@ -70,6 +70,12 @@ class RecommendSettings:
         le=1_000_000_000,
         default=2_000_000,
     )
+    available: Text | None = key(
+        "Attribute of the items that withdraws an item from all recommendations while it is false, no or "
+        "0, or for a numeric attribute, at most 0. Items without a value are available. If null, all are.",
+        "in_stock",
+        default=None,
+    )
 
 
 @section

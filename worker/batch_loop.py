@@ -19,7 +19,7 @@ from trilith.worker.alignment import (
     Alignment,
     LeftBehindError,
 )
-from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
+    from trilith.model.retrieval_logs import RetrievalLog
     from trilith.ps.client import RoutingClient
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
@@ -112,6 +113,7 @@ class WorkerSettings:
     guard: GuardSection | None = None
     learns_once: bool = False
     enrichers: Sequence[Enricher] = ()
+    logs: tuple[RetrievalLog, ...] = ()
     compensates: bool = False
     batch_size: int = 1
     max_drift_s: float | None = None
@@ -206,6 +208,8 @@ class BatchLoop:
             learner = inner.planning(learner)
         if self._sampler is not None:
             learner = self._sampler.sampling(learner, client)
+        if self._settings.logs:
+            learner = LoggingLearner(learner, self._settings.logs)
         if enrichers or self._settings.learns_once:
             learner = EnrichingLearner(learner, client, self._layout, enrichers)
         return learner

@@ -13,8 +13,10 @@ from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.rows import InputRows
 from trilith.model.lookup import LookupBuilder
+from trilith.model.retrieval_logs import logged_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
+from trilith.ps.state.names import encoded_names
 from trilith.worker.learners import ForwardingLearner, Ready
 from trilith.worker.step import BatchState
 
@@ -22,11 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
+    from trilith.model.batch import IdTexts
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
+    from trilith.model.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
     from trilith.worker.learners import Learner, Outcome
-    from trilith.worker.stream.preparation import CountedExamples, Prepared
+    from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, Prepared
 
 
 class _InFlight(NamedTuple):
@@ -78,6 +82,9 @@ class EnrichingLearner(ForwardingLearner):
             if seen is not None and seen.batch.size:
                 examples, event_ts_us = self._enrich(seen, updates, in_flight)
                 batch = _trained_part(batch, examples, seen.learned)
+                if prepared.updates is not None:
+                    updates |= _new_items(prepared.updates, prepared.batch.names)
+                    event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)
                 state = BatchState(updates, event_ts_us, survives_drop=True)
             records = InputRows(prepared.records.columns, batch.event_ts_us)
             for one in self._enrichers:
@@ -104,6 +111,7 @@ class EnrichingLearner(ForwardingLearner):
             seen.groups,
             lookups=self._lookups,
             views=seen.views,
+            stores=seen.stores,
             numbers=seen.numbers,
             needs_inputs=seen.learned is None or bool((seen.learned >= 0).any()),
         )
@@ -129,6 +137,32 @@ class EnrichingLearner(ForwardingLearner):
                 new = later.rows[at[found]]
                 rows[found] = new if rule is None else rule.merge(rows[found], new)
         return pulled
+
+
+class LoggingLearner(ForwardingLearner):
+    """A Learner wrapper that adds each batch's positive examples to the state that top-k retrieval reads."""
+
+    def __init__(self, learner: Learner, logs: tuple[RetrievalLog, ...]) -> None:
+        super().__init__(learner)
+        self._logs = logs
+
+    def offer(self, ready: Ready) -> None:
+        updates = {**ready.state.updates, **logged_updates(self._logs, ready.prepared.fresh.batch)}
+        self._learner.offer(ready._replace(state=ready.state._replace(updates=updates)))
+
+
+def _new_items(updates: CatalogUpdates, trained: IdTexts | None) -> dict[str, StateUpdate]:
+    """Return the state updates that give the items of catalog updates their embeddings and names.
+
+    They replace the names that the training step would push, so they include those in `trained`.
+    """
+    if updates.names is None:
+        return {}
+    found = {table: StateUpdate.keeping(fids) for table, fids in updates.items.items()}
+    both = zip(updates.names, trained or updates.names, strict=True)
+    fids, texts = map(np.concatenate, both)
+    fids, first = np.unique(fids, return_index=True)
+    return found | {t: StateUpdate(*rows) for t, rows in encoded_names(fids, texts[first]).items()}
 
 
 def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:

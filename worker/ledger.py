@@ -48,6 +48,7 @@ class Ledger:
     positions: The offset counted so far in each partition. Replayed records are not counted again.
     late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
     `retimed` counts examples whose event time was corrected, and `repeated` counts dropped duplicates.
+    `catalog_updates` counts the records that only changed attributes.
     Other objects may read `metrics` and `quarantine` between batches.
     """
 
@@ -70,7 +71,7 @@ class Ledger:
         self.batches_dropped = 0
         self.positions_skipped = 0
         self.positions: Positions = {}
-        self.event_ts_us = self.late = self.retimed = self.repeated = 0
+        self.event_ts_us = self.late = self.retimed = self.repeated = self.catalog_updates = 0
         self._max_unusable = max_unusable
         self._usability = Usability(max_unusable)
         self._lateness_us = lateness_us
@@ -114,6 +115,7 @@ class Ledger:
             late=self.late,
             retimed=self.retimed,
             repeated=self.repeated,
+            catalog_updates=self.catalog_updates,
         )
 
     def restore(self, state: WorkerState) -> None:
@@ -128,6 +130,7 @@ class Ledger:
         self.positions_skipped = state.positions_skipped
         self.event_ts_us, self.late = state.event_ts_us, state.late
         self.retimed, self.repeated = state.retimed, state.repeated
+        self.catalog_updates = state.catalog_updates
         # Unreadable metrics are reset too.
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
@@ -136,7 +139,7 @@ class Ledger:
         """Reset the counts to zero, and ignore later replays of records that `state` already covers."""
         self.metrics.begin_after({} if state is None else state.metrics)
         self.examples = self.batches_dropped = self.positions_skipped = 0
-        self.late = self.retimed = self.repeated = 0
+        self.late = self.retimed = self.repeated = self.catalog_updates = 0
         self.positions = {} if state is None else dict(state.positions)
         self.event_ts_us = 0 if state is None else state.event_ts_us
         counted = QuarantineState() if state is None else state.quarantine
@@ -175,6 +178,7 @@ class Ledger:
         if is_new and self.validating:
             self._judge(prepared, learned)
             self.repeated += prepared.repeated
+            self.catalog_updates += 0 if prepared.updates is None else prepared.updates.records
             if self._observer is not None:
                 dropped = 0 if learned.dropped is None else batch.size
                 self._observer.reject(len(records.rejected) + dropped)
@@ -199,6 +203,8 @@ class Ledger:
         self._record_times(batch.event_ts_us)
         self.retimed += prepared.retimed
         self.examples += batch.size
+        if not self._metrics.spec.has_labels:
+            self.catalog_updates += int(np.count_nonzero(batch.labels == 0))
         if self._on_batch is not None:
             self._on_batch(records, batch, probabilities)
         return batch.size

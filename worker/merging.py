@@ -34,6 +34,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         late=sum(state.late for state in states),
         retimed=sum(state.retimed for state in states),
         repeated=sum(state.repeated for state in states),
+        catalog_updates=sum(state.catalog_updates for state in states),
     )
 
 

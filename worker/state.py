@@ -48,6 +48,7 @@ class WorkerState:
     late: int = 0
     retimed: int = 0
     repeated: int = 0
+    catalog_updates: int = 0
 
     def encode(self) -> bytes:
         """Serialize the state. Raises WorkerStateError if it is too large."""
@@ -64,6 +65,7 @@ class WorkerState:
                 "retimed": self.retimed,
                 # Omitted if zero, so that jobs without deduplication keep the same bytes.
                 **({"repeated": self.repeated} if self.repeated else {}),
+                **({"catalog_updates": self.catalog_updates} if self.catalog_updates else {}),
             }
         )
         if len(plain) > _MOST_BYTES:
@@ -90,6 +92,7 @@ class WorkerState:
                 late=int(found.get("late", 0)),
                 retimed=int(found.get("retimed", 0)),
                 repeated=int(found.get("repeated", 0)),
+                catalog_updates=int(found.get("catalog_updates", 0)),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error

@@ -13,6 +13,7 @@ from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.ingest.stream.events import ReadFailures
 from trilith.job.stream import open_stream as stream_of_plan
+from trilith.model.retrieval_logs import retrieval_logs
 from trilith.serving.recommend.in_training import TrainingRecommender
 from trilith.serving.recommend.recommender import shortlist_size
 from trilith.serving.replica_process import ReplicaProcess
@@ -95,6 +96,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
         learns_once=train.unique is not None,
         enrichers=plan.examples.features.enrichers,
+        logs=retrieval_logs(plan.examples.features),
         compensates=train.predicts,
         batch_size=train.batch_size,
         max_drift_s=train.max_drift_s,

@@ -179,6 +179,7 @@ class RunningJob:
             late=0 if stream is None else stream.late,
             retimed=0 if stream is None else stream.retimed,
             repeated=0 if stream is None else stream.repeated,
+            catalog_updates=0 if stream is None else stream.catalog_updates,
             batches_dropped=0 if stream is None else stream.batches_dropped,
             underperformance=self._underperformance(status.shards),
         )
@@ -251,6 +252,7 @@ class RunningJob:
             late=0 if stream is None else stream.late,
             retimed=0 if stream is None else stream.retimed,
             repeated=0 if stream is None else stream.repeated,
+            catalog_updates=0 if stream is None else stream.catalog_updates,
             passed_over=0 if stream is None else stream.positions_skipped,
             quarantined={} if stream is None else dict(stream.quarantine.reasons),
             store=None if store is None else store.state,

@@ -45,6 +45,7 @@ def document(
         "metrics": status.metrics,
         "quarantined": status.quarantined,
         "repeated": job.repeated,
+        "catalog_updates": job.catalog_updates,
         **WorkerSkew.of(status.shards)._asdict(),
         "wanted": asdict(job.wanted),
         "shards": [

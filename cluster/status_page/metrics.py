@@ -171,6 +171,11 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
         _one(job.repeated),
     )
     yield _counter(
+        "training_catalog_updates",
+        "Records without a label that only changed the attributes of an ID.",
+        _one(job.catalog_updates),
+    )
+    yield _counter(
         "training_batches_dropped",
         "Batches dropped because their gradient was not finite.",
         _one(job.batches_dropped),

@@ -49,6 +49,7 @@ class JobSnapshot:
     late: int = 0
     retimed: int = 0
     repeated: int = 0
+    catalog_updates: int = 0
     batches_dropped: int = 0
     absent: Mapping[str, str] = field(default_factory=dict)
     leaders: Mapping[int, str] = field(default_factory=dict)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import Bool
     from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules
+    from trilith.model.catalog_updates import UpdateRule
     from trilith.model.event_time import EventTimeSpec
 
 # The difflib ratio from which a name counts as a misspelling: "clikcs" for "clicks", but not "orders" for "offers".
@@ -95,12 +96,13 @@ def unusable_records(
 ) -> list[UnusableRecords]:
     """Find the records that the job cannot train on, grouped by reason. `rules` is None without a job."""
     source, join = (None, None) if rules is None else (rules.source, rules.join)
+    rule = None if rules is None else rules.updates
     if join is not None and stream == join.actions:
-        found = _of_actions(records, join, now_us)
+        found = _of_actions(records, join, now_us, rule)
     elif join is not None and stream == join.impressions:
         found = _of_joined(records, join, now_us, np.ones(records.num_rows, np.bool_))
     elif source is not None and stream == source.stream:
-        found = _of_source(records, source)
+        found = _of_source(records, source, rule)
     else:
         found = _wrong_units(records)
     return [one for one in found if one.rows.any()]
@@ -115,11 +117,21 @@ def _wrong_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
         yield UnusableRecords(wrong, wrong_unit_message(int(times_us[wrong.argmax()])))
 
 
-def _of_source(records: pa.RecordBatch, rules: SourceRules) -> Iterator[UnusableRecords]:
+def _updates(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
+    """Return a mask of the catalog updates, which are among the records in the mask `unlabeled`."""
+    if rule is None or not unlabeled.any():
+        return np.zeros(records.num_rows, np.bool_)
+    return rule.matches(records)
+
+
+def _of_source(
+    records: pa.RecordBatch, rules: SourceRules, updates: UpdateRule | None
+) -> Iterator[UnusableRecords]:
     names = records.schema.names
     yield from _misspelled(records, rules.columns)
     if rules.required:
         missing = np.logical_and.reduce([_missing(records, name) for name in rules.required])
+        missing &= ~_updates(records, updates, missing)
         reason = (
             f"there is no value in {' or '.join(map(repr, rules.required))}, which the job needs to train on a record; "
             f"found the fields {_fields(records)}. Send the records themselves, not an object that wraps them"
@@ -187,14 +199,18 @@ def _of_joined(
 
 
 def _of_actions(
-    records: pa.RecordBatch, rules: JoinRules, now_us: int
+    records: pa.RecordBatch, rules: JoinRules, now_us: int, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
     joined = ~_is_action(records, rules.other_actions)
-    yield from _of_joined(records, rules, now_us, joined)
+    missing = _missing(records, ACTION)
+    is_update = _updates(records, updates, missing)
+    for one in _of_joined(records, rules, now_us, joined):
+        # A catalog update needs no request ID, but a valid time.
+        yield one._replace(rows=one.rows & ~is_update) if one.reason.startswith(REQUEST) else one
+    joined, missing = joined & ~is_update, missing & ~is_update
     yield from _misspelled(records, (ACTION, VALUE))
     unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED})
     names = ", ".join(sorted(rules.label_actions))
-    missing = _missing(records, ACTION)
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
         f"no label in join.labels counts the action {_first(records, ACTION, unknown & ~missing)!r}; send one of: "

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.model.catalog_updates import UpdateRule
     from trilith.model.event_time import EventTimeSpec
 
 
@@ -63,6 +64,7 @@ class StreamRules:
 
     other_streams: Streams that other programs read.
     misplaced: The error message for each stream that the job reads from elsewhere, such as from Kafka.
+    updates: The test for catalog updates, which the source's stream and the actions accept.
     """
 
     source: SourceRules | None = None
@@ -70,6 +72,7 @@ class StreamRules:
     other_streams: frozenset[str] = frozenset()
     misplaced: Mapping[str, str] = field(default_factory=dict)
     unjoined: Unjoined | None = None
+    updates: UpdateRule | None = None
 
     @property
     def read(self) -> list[str]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.arrow import concatenated
+from trilith.ingest.arrow import concatenated, where
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
+    from trilith.model.catalog_updates import UpdateRule
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class JoinPlan:
     commit_every_s: The longest time that a finished example waits to be written.
     partitioned_by: The column that selects each example's output partition, among `sink` and `more_sinks`.
     partitioner: The hash that assigns requests to joiners. If set, both sources must be SharedSources.
+    updates: The test for catalog updates among the actions. They are copied to the examples at once.
     """
 
     spec: JoinSpec
@@ -78,6 +80,7 @@ class JoinPlan:
     more_sinks: Sequence[EventSink] = ()
     partitioned_by: str = REQUEST
     partitioner: str | None = None
+    updates: UpdateRule | None = None
 
     @property
     def consumer(self) -> str:
@@ -168,6 +171,8 @@ class JoinerProcess:
         """Process the next chunk of input, and commit if it is time. Return False once both streams end."""
         taken = self._inputs.take(_TAKE_S)
         records = {} if taken is None else {taken.stream: taken.chunk.columns}
+        if ACTIONS in records:
+            records[ACTIONS] = self._pass_updates(records[ACTIONS])
         watermark_us = self._inputs.watermark_us()
         joined = self._joiner.step(  # 1
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
@@ -185,6 +190,16 @@ class JoinerProcess:
         ):
             self.commit()
         return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
+
+    def _pass_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
+        """Queue the catalog updates among the actions for the next commit, and return the other actions."""
+        plan = self._plan
+        if plan.updates is None or not (is_update := plan.updates.matches(actions)).any():
+            return actions
+        # Joiners that all read the whole stream leave these records to the first.
+        if plan.part == 0 or plan.partitioner is not None:
+            self._changes.examples.append(where(actions, is_update))
+        return where(actions, ~is_update)
 
     def commit(self) -> None:
         """Save the joiner's state and write the finished examples. After an error, only close() works."""

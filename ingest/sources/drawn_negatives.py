@@ -2,7 +2,8 @@
 
 Record b of a partition becomes 1 + k records from offset b * (1 + k): the original with label 1, then k
 copies with label 0. Their items are drawn uniformly from the partition's last `pool` records, and so in
-proportion to recent popularity. The draws depend only on the partition and the offset.
+proportion to recent popularity. The draws depend only on the partition and the offset. A catalog update gets
+no label and no negatives, and is never drawn.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import I64, U64
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.ingest.stream.events import Source
+    from trilith.model.catalog_updates import UpdateRule
 
 # The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
 _DRAWS = 4
@@ -62,8 +64,11 @@ class DrawSection:
 class DrawnNegatives:
     """A source wrapper that adds sampled negatives after each record."""
 
-    def __init__(self, source: Source, spec: DrawSection) -> None:
+    def __init__(
+        self, source: Source, spec: DrawSection, updates: UpdateRule | None = None
+    ) -> None:
         self._source = source
+        self._updates = updates
         self._spec = spec
         self._each = 1 + spec.per_record
 
@@ -90,7 +95,7 @@ class DrawnNegatives:
     def _drawn(
         self, partition: str, begin: int, chunks: Iterator[EventChunk]
     ) -> Iterator[EventChunk]:
-        pool = _Pool(self._spec)
+        pool = _Pool(self._spec, self._updates)
         salt = np.uint64(xxh3_64_intdigest(partition.encode()))
         for chunk in chunks:
             pool.add(chunk)
@@ -111,7 +116,8 @@ class DrawnNegatives:
             chunk.offsets[rows], mixed(np.full(len(rows), salt), offsets.view(np.uint64))
         )
         own = offsets % each == 0
-        kept = own | (chosen >= 0)
+        is_update = pool.is_update[pool.rows_of(chunk.offsets[rows])]
+        kept = own | ((chosen >= 0) & ~is_update)
         rows, offsets, chosen, own = rows[kept], offsets[kept], chosen[kept], own[kept]
         items = np.where(own, pool.rows_of(chunk.offsets[rows]), chosen)
         columns = {
@@ -122,7 +128,10 @@ class DrawnNegatives:
             )
             for name in chunk.columns.schema.names
         }
-        columns[LABEL] = arrow_array(own.astype(np.int8))
+        labels = own.astype(np.int8)
+        columns[LABEL] = (
+            pa.array(labels, mask=is_update[kept]) if is_update.any() else arrow_array(labels)
+        )
         clicks = mixed(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
         columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
         rejected = [
@@ -155,17 +164,20 @@ class DrawnNegativesOfKnown(DrawnNegatives):
         return self._source.records(partition) * self._each
 
 
-def with_negatives(source: Source, spec: DrawSection) -> DrawnNegatives:
+def with_negatives(
+    source: Source, spec: DrawSection, updates: UpdateRule | None = None
+) -> DrawnNegatives:
     """Wrap a source so that sampled negatives follow each record."""
     kind = DrawnNegativesOfKnown if isinstance(source, ContentAddressedSource) else DrawnNegatives
-    return kind(source, spec)
+    return kind(source, spec, updates)
 
 
 class _Pool:
     """The items of recent records, from which negatives are sampled, each with its record's offset."""
 
-    def __init__(self, spec: DrawSection) -> None:
-        self._spec = spec
+    def __init__(self, spec: DrawSection, updates: UpdateRule | None) -> None:
+        self._spec, self._updates = spec, updates
+        self.is_update: Bool = np.empty(0, np.bool_)
         self.items = pa.RecordBatch.from_pylist([])
         self._offsets: I64 = np.empty(0, np.int64)
         self._ids: U64 = np.empty(0, np.uint64)
@@ -187,6 +199,9 @@ class _Pool:
         self._offsets = np.concatenate([self._offsets[first:], chunk.offsets])
         ids = column_fids(np.uint64(0), identifiers(items[self._spec.columns[0]])[0])
         self._ids = np.concatenate([self._ids[first:], ids])
+        rule = self._updates
+        is_update = np.zeros(len(ids), np.bool_) if rule is None else rule.matches(chunk.columns)
+        self.is_update = np.concatenate([self.is_update[first:], is_update])
 
     def rows_of(self, offsets: I64) -> I64:
         """Return the index in `items` of the record at each offset."""
@@ -203,7 +218,7 @@ class _Pool:
             reach = np.minimum(own, self._spec.pool)
             wanted = own - 1 - (uniform(keys[open_still], draw) * reach).astype(np.int64)
             rows = self.rows_of(wanted)
-            is_there = self._offsets[rows] == wanted
+            is_there = (self._offsets[rows] == wanted) & ~self.is_update[rows]
             is_other = self._ids[rows] != self._ids[self.rows_of(own)]
             good = is_there & is_other
             chosen[open_still[good]] = rows[good]

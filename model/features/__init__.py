@@ -5,6 +5,7 @@ Interface: `FeatureSpec`, `FeatureLayout`, `enricher.Enricher`, and the registri
 
 from collections.abc import Callable, Mapping
 
+from trilith.model.features.attribute_lists import AttributeLists
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.clock import DayOfWeek, HourOfDay
@@ -70,4 +71,9 @@ KINDS: Mapping[str, type[Feature]] = {
 
 # Each creates an enricher from (spec, expires=...), which is used if it has features. They run in this order.
 # Attributes come first, because the others may use them as keys.
-ENRICHERS: tuple[Callable[..., Enricher], ...] = (Attributes.of, StoredVectors.of, Histories.of)
+ENRICHERS: tuple[Callable[..., Enricher], ...] = (
+    Attributes.of,
+    AttributeLists.of,
+    StoredVectors.of,
+    Histories.of,
+)

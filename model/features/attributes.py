@@ -26,7 +26,7 @@ from trilith.model.numbers import numbers_of
 from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from typing import Self
 
     from trilith.base.arrays import F32
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.model.features.spec import FeatureSpec
 
 # These settings do not affect the stored value.
-_BESIDE = ("name", "slot", "table", "missing", "attribute_of")
+_BESIDE = ("name", "slot", "table", "missing", "attribute_of", "pooling")
 # Arbitrary 48-bit patterns that give the two parts of an exact value their own rows.
 _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 
@@ -64,10 +64,11 @@ class Attributes(Enricher):
 
     @classmethod
     def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        found = tuple(one for one in spec.features if one.attribute_of and not one.is_vector)
-        names = {one.name for one in found}
-        crosses = (f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
-        return cls(found, tuple(crosses), spec.layout.numbers, expires, spec.filtered_numbers)
+        own = (one for one in spec.features if one.attribute_of)
+        found = tuple(one for one in own if not (one.is_vector or one.has_many))
+        return cls(
+            found, crosses_of(found, spec), spec.layout.numbers, expires, spec.filtered_numbers
+        )
 
     @property
     def key_features(self) -> list[str]:
@@ -84,11 +85,11 @@ class Attributes(Enricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
-        columns, dense, views = examples.columns, examples.writable_dense(), examples.views
+        columns, dense = examples.columns, examples.writable_dense()
         updates, exact = np.zeros_like(rows), examples.batch.exact
         parts = iter(keys.places[len(self.features) :])
         for number, values in zip(self.filtered, () if exact is None else exact.T, strict=False):
-            given = ~np.isnan(values) if views is None else ~np.isnan(values) & views
+            given = examples.storing(~np.isnan(values))
             for bits in packed(values, dense[:, self.numbers.index(number.name)]):
                 entries = SequenceEntries(given, bits.view(np.int64))
                 latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
@@ -99,9 +100,7 @@ class Attributes(Enricher):
             else:
                 numbers = dense[:, self.numbers.index(one.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
-            entries = SequenceEntries(
-                ~lacks if views is None else ~lacks & views, bits.view(np.int64)
-            )
+            entries = SequenceEntries(examples.storing(~lacks), bits.view(np.int64))
             found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
             assert found.offsets is not None  # noqa: S101  # latest_entries() sets them
             has_one = np.diff(found.offsets) > 0
@@ -169,6 +168,12 @@ class Attributes(Enricher):
     def _cross(self, columns: dict[str, FidColumn]) -> None:
         for cross in self.crosses:
             columns[cross.name] = cross.crossed(columns)
+
+
+def crosses_of(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
+    """Return the crosses that include any of the features."""
+    names = {one.name for one in features}
+    return tuple(f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
 
 
 def _exact_keys(feature: Numeric) -> list[tuple[str, np.uint64]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow.types as pt
@@ -79,11 +79,25 @@ class MultiValued(ValueFeature):
     )
     pooling: Pooling = pooling_key()
     table: str = DEFAULT_TABLE
+    attribute_of: Name | None = attribute_key()
+    max_values: int = key(
+        "With `attribute_of`, the number of values that can be stored per ID, at 8 bytes each. Records "
+        "with more values are quarantined.",
+        100,
+        ge=1,
+        le=1_000,
+        default=32,
+    )
 
     def __post_init__(self) -> None:
         slot_prefix(self.name, self.slot)
         if self.separator == "":
             raise FeatureError(self.name, "separator is empty; omit it for list columns")
+
+    def identity(self) -> dict[str, Any]:
+        settings = ValueFeature.identity(self)
+        del settings["max_values"]
+        return settings
 
     def meaning(self) -> dict[str, str]:
         settings = {"column": self.column, "pooling": self.pooling}
@@ -102,11 +116,11 @@ class MultiValued(ValueFeature):
         del done
         fids, _, offsets = self._values(rows)
         present = fids != missing_fid(slot_prefix(self.name, self.slot))
-        if present.all():
-            return FidColumn(fids, offsets)
-        kept = np.zeros(len(fids) + 1, np.int64)
-        np.cumsum(present, out=kept[1:])
-        return FidColumn(fids[present], kept[offsets])
+        found = FidColumn(fids, offsets).only(present)
+        if self.attribute_of is not None:
+            problem = f"has more than {self.max_values} values; raise the feature's max_values"
+            rows.reject(found.lengths > self.max_values, self.name, self.column, problem)
+        return found
 
     def identified(self, rows: InputRows) -> tuple[U64, Column]:
         return self._values(rows)[:2]

@@ -60,6 +60,7 @@ class Examples:
     ticks: The time bucket of each example in training, or None in serving.
     now_us: In serving, the event time at which state is read.
     views: A mask of the impressions, as opposed to later user actions. None means all examples.
+    stores: A mask of the examples whose attributes are stored. None means those of `views`.
     numbers: The values of FeatureSpec.counted_numbers, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
@@ -71,6 +72,7 @@ class Examples:
     ticks: I64 | None = None
     now_us: int = 0
     views: Bool | None = None
+    stores: Bool | None = None
     numbers: F64 | None = None
     needs_inputs: bool = True
     is_scratch: bool = False
@@ -87,6 +89,11 @@ class Examples:
         # One kernel, because NumPy would release the GIL at each step and wait to get it back.
         count = slate_offsets(groups.view(np.uint64), batch.event_ts_us, slates, ticks)
         return cls(batch, slates=slates[:count], ticks=ticks, **options)
+
+    def storing(self, given: Bool) -> Bool:
+        """Narrow a mask of the examples that have an attribute to those whose value is stored."""
+        allowed = self.views if self.stores is None else self.stores
+        return given if allowed is None else given & allowed
 
     def writable_dense(self) -> F32:
         """Return the dense inputs for writing. The first call copies them."""

@@ -45,6 +45,39 @@ def latest_entries(
     return FidColumn(out[: offsets[-1]], offsets)
 
 
+class LatestSources(NamedTuple):
+    """Where the latest value of each ID comes from, in a table whose rows hold one wide value each.
+
+    read: For each example, 0 for its stored row, i + 1 for example i, or -1 if there is no value.
+    changed, written: The rows that get a new value, and the examples that have those values.
+    """
+
+    read: I64
+    changed: I64
+    written: I64
+
+
+def latest_sources(
+    examples: Examples, places: I64, given: Bool, rows: F32, updates: F32
+) -> LatestSources:
+    """Find each example's latest value, and write the times of the new values to `updates`.
+
+    A row begins with its time and ends with its sort key, as KeepLatest expects. `given` marks the examples
+    that have a value.
+    """
+    size = examples.batch.size
+    last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
+    last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
+    entries = SequenceEntries(examples.storing(given), 1 + np.arange(size))
+    found = latest_entries(examples, places, entries, last, added, 1)
+    read = np.full(size, -1)
+    read[found.lengths > 0] = found.fids
+    ticks, low, high = added.view(np.uint32).T[:ENTRY]
+    new = np.flatnonzero(ticks)
+    updates[new, 0], updates[new, -ORDER_WORDS:] = added[new, 0], added[new, ENTRY:]
+    return LatestSources(read, new, (high[new] << 24 | low[new]).astype(np.int64) - 1)
+
+
 def is_missing(fids: U64) -> Bool:
     """Return which feature IDs stand for a missing value."""
     missing: Bool = (fids & np.uint64(IDENTITY_MASK)) == np.uint64(MISSING_IDENTITY)

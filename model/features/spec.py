@@ -71,6 +71,8 @@ class FeatureSpec:
     is_tallied: bool = False
     # The feature whose IDs servers recommend, if any.
     recommended: str | None = None
+    # If negatives are drawn among those items, the settings `per_record` and `pool` of negatives.draw.
+    drawn: tuple[int, int] | None = None
     # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.
     slate_columns: tuple[str, ...] = ()
 

@@ -19,13 +19,13 @@ from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import attribute_key_of
 from trilith.model.features.enricher import Enriched, Enricher, served_column
-from trilith.model.features.entries import ENTRY_WIDTH, SequenceEntries, latest_entries
+from trilith.model.features.entries import latest_sources
 from trilith.model.features.feature import DenseFeature, attribute_key
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
-from trilith.ps.event_order import ENTRY, ORDER_WORDS
+from trilith.ps.event_order import ORDER_WORDS
 from trilith.ps.merge_rules import KeepLatest
 
 if TYPE_CHECKING:
@@ -352,25 +352,14 @@ class StoredVectors(Enricher):
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
-        size, views, updates = examples.batch.size, examples.views, np.zeros_like(rows)
+        updates = np.zeros_like(rows)
         for vectors, own in zip(self._within(examples.writable_dense()), keys.places, strict=True):
             lacks, values = np.isnan(vectors[:, 0]), slice(1, 1 + vectors.shape[1])
-            # An entry records the source of the latest vector: 0 for the row, i + 1 for example i.
-            last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
-            last[:, 0], last[:, ENTRY:] = rows[:, 0], rows[:, -ORDER_WORDS:]
-            given = SequenceEntries(
-                ~lacks if views is None else ~lacks & views, 1 + np.arange(size)
-            )
-            found = latest_entries(examples, own, given, last, added, 1)
-            source = np.full(size, -1)
-            source[found.lengths > 0] = found.fids
+            source, new, written = latest_sources(examples, own, ~lacks, rows, updates)
             vectors[lacks & (source < 0)] = 0
             vectors[lacks & (source == 0)] = rows[own[lacks & (source == 0)], values]
             vectors[lacks & (source > 0)] = vectors[source[lacks & (source > 0)] - 1]
-            ticks, low, high = added.view(np.uint32).T[:ENTRY]
-            new = np.flatnonzero(ticks)
-            updates[new, 0], updates[new, -ORDER_WORDS:] = added[new, 0], added[new, ENTRY:]
-            updates[new, values] = vectors[(high[new] << 24 | low[new]) - 1]
+            updates[new, values] = vectors[written]
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:

@@ -29,6 +29,21 @@ def state_table(
     return TableSpec(name, width, rule, slots=slots)
 
 
+def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
+    """Give IDs their initial embeddings if they have none, and renew their TTL. Call check_update() first."""
+    from trilith.ps.state.kernels.keep import keep_rows
+    from trilith.ps.table.arrays import as_fids
+    from trilith.ps.table.capacity import make_room
+
+    table.advance_clock(now_s)
+    rows, fids = table.rows, as_fids(fids)
+    if table.spec.on_full == "error":
+        make_room(rows, fids)
+    removed = rows.room_for_removals(rows.most_removals(fids.size))
+    times = rows.clock_s, rows.epoch
+    keep_rows(rows.arrays, rows.layout, rows.policies, fids, *times, rows.capacity_rows, removed)
+
+
 class StateTables:
     """The state tables of one shard. This class applies their updates and removes their orphaned rows."""
 
@@ -48,7 +63,13 @@ class StateTables:
 
     def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:
         """Merge checked updates into their tables. Call this after applying the push's gradients."""
+        # Names are attached to embeddings, so those come first.
+        for name in self._embeddings:
+            if name in updates:
+                keep_embeddings(self._tables[name], updates[name].fids, now_s)
         for name, (fids, rows) in updates.items():
+            if name in self._embeddings:
+                continue
             table = self._tables[name]
             rule = table.spec.rule
             assert isinstance(rule, MergeRule)  # noqa: S101  # Table.check_update()

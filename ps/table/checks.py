@@ -39,8 +39,11 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
     shape = (as_fids(update.fids).size, getattr(spec.rule, "entry_width", spec.width))
     if not spec.is_state:
-        raise ShapeError(f"table {spec.name!r} is an embedding table and takes no state updates")
-    if update.rows.shape != shape or update.rows.dtype != np.float32:
+        if update.rows.shape != (shape[0], 0):
+            raise ShapeError(
+                f"table {spec.name!r} is an embedding table and takes no state updates"
+            )
+    elif update.rows.shape != shape or update.rows.dtype != np.float32:
         raise ShapeError(f"table {spec.name!r}: the state update must be float32{list(shape)}")
 
 

@@ -14,6 +14,7 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.kernels.search import TILE, best_products
+from trilith.serving.recommend.factors import NO_VALUE
 from trilith.serving.replica.row_store import RowChanges, TableStore
 
 if TYPE_CHECKING:
@@ -51,28 +52,35 @@ class Items(NamedTuple):
 
     def grown(self, tiles: int) -> Items:
         """Return a copy with capacity for `tiles` * TILE items. Spare capacity uses no memory until written."""
-        found = _no_items(tiles, self.tiles.shape[1], self.attributes)
+        shapes = {name: values.shape[1:] for name, values in self.attributes.items()}
+        found = _no_items(tiles, self.tiles.shape[1], shapes)
         old, new = ((*one[:3], *one.attributes.values()) for one in (self, found))
         for before, after in zip(old, new, strict=True):
             after[: len(before)] = before
         return found
 
 
-def _no_items(tiles: int, width: int, attributes: Collection[str]) -> Items:
+def _no_items(tiles: int, width: int, attributes: Mapping[str, tuple[int, ...]]) -> Items:
     n = tiles * TILE
     return Items(
         np.zeros(n, np.uint64),
         np.zeros(n, np.bool_),
         np.zeros((tiles, width, TILE), np.float32),
-        {name: np.zeros(n) for name in attributes},
+        {name: np.zeros((n, *shape)) for name, shape in attributes.items()},
     )
+
+
+def _widened(values: F64, width: int) -> F64:
+    """Return the values of an attribute as `width` columns, padded with NO_VALUE."""
+    columns = values[:, None] if values.ndim == 1 else values
+    return np.pad(columns, ((0, 0), (0, width - columns.shape[1])), constant_values=NO_VALUE)
 
 
 class ItemCatalog:
     """The catalog of recommendable items. An item's index never changes, and any thread may read `items`."""
 
     def __init__(self, dim: int, attributes: Collection[str]) -> None:
-        self.items = self._room = _no_items(0, 1 + dim, attributes)
+        self.items = self._room = _no_items(0, 1 + dim, dict.fromkeys(attributes, ()))
         # Maps each fid to the bits of its position + 1.
         self._places = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
         self._used = 0
@@ -93,10 +101,11 @@ class ItemCatalog:
             places[new] = self._take(count)
             bits = (places[new] + 1).astype(np.uint32)
             self._places.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
+        attributes = {name: self._fitted(name, one) for name, one in found.attributes.items()}
         items = self.items
         items.fids[places] = fids
         items.tiles[places // TILE, :, places % TILE] = found.factors
-        for name, values in found.attributes.items():
+        for name, values in attributes.items():
             items.attributes[name][places] = values
         items.is_there[places] = True
         return places
@@ -112,6 +121,17 @@ class ItemCatalog:
     def warm_up_model_changes(self) -> None:
         """Compile the change-detection kernel by running it on a small table."""
         RowChanges(self._places, 0).since_last()
+
+    def _fitted(self, name: str, values: F64) -> F64:
+        """Return an attribute's values in the catalog's shape, which grows to the longest list so far."""
+        if values.ndim == 1:
+            return values
+        stored = self._room.attributes[name]
+        if stored.ndim == 1 or stored.shape[1] < values.shape[1]:
+            stored = _widened(stored, values.shape[1])
+            self._room = self._room._replace(attributes={**self._room.attributes, name: stored})
+            self.items = self._room.first(len(self.items.tiles))
+        return _widened(values, stored.shape[1])
 
     def _take(self, count: int) -> I64:
         """Allocate `count` catalog indexes, reusing freed ones first."""

@@ -9,7 +9,7 @@ without context-item crosses or count features, and is first-order for deep mode
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
@@ -18,21 +18,24 @@ from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities
-from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.derived import projection_of
 from trilith.model.platt import ScaledModel
+from trilith.model.retrieval_logs import DrawnShares
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.batch import Inputs
-    from trilith.model.features import Feature, FeatureSpec
+    from trilith.model.features import Feature, FeatureSpec, FidField
     from trilith.serving.predict.predictor import Predictor
 
 # The finite-difference step for the user vector, about the magnitude of trained embeddings.
 _STEP = np.float32(0.25)
+# Pads the values of a multi-valued attribute. No ID is negative.
+NO_VALUE = -1.0
 
 
 class ItemFactors(NamedTuple):
@@ -59,10 +62,13 @@ def attribute_names(spec: FeatureSpec) -> list[str]:
 
 
 def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
-    """Return each item's filterable attributes as float64[n]: 48-bit IDs, or numbers (NaN if unknown)."""
+    """Return each item's filterable attributes as float64[n]: 48-bit IDs, or numbers (NaN if unknown).
+
+    A multi-valued attribute is float64[n, any], padded with NO_VALUE. An empty list holds the missing ID.
+    """
     spec = predictor.spec
     found = {
-        name: identities(batch.columns[name].fids).astype(np.float64)
+        name: _values(batch.columns[name])
         for name, one in attributes_of_items(spec).items()
         if isinstance(one, FidFeature)
     }
@@ -72,6 +78,42 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
                 numbers = enricher.exact(one, batch, predictor.pull)
                 found |= {one.name: numbers.real, remainder_of(one.name): numbers.imag}
     return found
+
+
+def _values(column: FidColumn) -> F64:
+    values = identities(column.fids).astype(np.float64)
+    if column.offsets is None:
+        return values
+    lengths = column.lengths
+    found = np.full((len(lengths), lengths.max(initial=1)), NO_VALUE)
+    found[:, 0] = MISSING_IDENTITY
+    found[np.arange(found.shape[1]) < lengths[:, None]] = values
+    return found
+
+
+def items_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
+    """Return one example per item, without context but with the item's attributes and count features.
+
+    dense: One example's numeric inputs, with NaN for the attributes.
+    """
+    n, spec = len(fids), predictor.spec
+    columns = {
+        field.name: FidColumn.empty(n)
+        if field.pooling
+        else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
+        for field in spec.layout.fields
+    }
+    columns[spec.recommended or ""] = FidColumn(fids)
+    return predictor.completed(Batch(n, columns, np.tile(dense, (n, 1)), np.zeros(n, np.int64)))
+
+
+class DescribesItems(Protocol):
+    """Computes what the catalog holds for items. `dim` is the size of their embeddings."""
+
+    dim: int
+    item: FidField
+
+    def of_items(self, fids: U64) -> ItemFactors: ...
 
 
 class Factoriser:
@@ -94,10 +136,12 @@ class Factoriser:
         self._own = own
         self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
         self._unknown = spec.unknown_inputs
+        self.shares = DrawnShares.of(spec)
 
     def of_items(self, fids: U64) -> ItemFactors:
         """Return the retrieval factors and attributes of the given items. Raises NotReadyError."""
-        batch = self._completed(fids)
+        dense = np.where(self._own_inputs, np.float32(np.nan), self._unknown)
+        batch = items_batch(self._predictor, fids, dense)
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(len(fids) + 1) < len(fids)
         more = select(batch, np.arange(len(is_item)) * is_item)
@@ -105,10 +149,19 @@ class Factoriser:
         logits = self._logits(inputs)
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
+        if self.shares is not None:
+            factors[:-1, 0] += self.shares.offsets(fids, self._predictor.pull)
         for field in self._layout.fields:
             if field.name in self._own:
                 places = inputs.lookups[field.table].inverse[field.name]
-                factors[:, 1:] += inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
+                rows = inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
+                if field.pooling is None:
+                    factors[:, 1:] += rows
+                    continue
+                lengths = more.columns[field.name].lengths
+                owners = np.repeat(np.arange(more.size), lengths)
+                divisors = lengths[owners, None] if field.pooling == "mean" else 1
+                np.add.at(factors[:, 1:], owners, (rows / divisors).astype(np.float32))
         for name in self._own.intersection(self._layout.vectors):
             if (projection := inputs.dense.get(projection_of(name))) is not None:
                 factors[:, 1:] += inputs.batch.dense[:, self._layout.spans[name]] @ projection
@@ -133,19 +186,6 @@ class Factoriser:
         forward, back, plain_forward, plain_back = self._logits(inputs).reshape(4, dim)
         rise = (forward - back) - (plain_forward - plain_back)
         return np.asarray(rise / (2 * _STEP), np.float32)
-
-    def _completed(self, fids: U64) -> Batch:
-        """Return one example per item, without context but with the item's attributes and count features."""
-        n = len(fids)
-        columns = {
-            field.name: FidColumn.empty(n)
-            if field.pooling
-            else FidColumn(np.full(n, missing_fid(slot_prefix(field.name, field.slot))))
-            for field in self._layout.fields
-        }
-        columns[self.item.name] = FidColumn(fids)
-        dense = np.tile(np.where(self._own_inputs, np.float32(np.nan), self._unknown), (n, 1))
-        return self._predictor.completed(Batch(n, columns, dense, np.zeros(n, np.int64)))
 
     def _inputs(self, batch: Batch, *, item: Bool, context: Bool) -> Inputs:
         """Return model inputs with the item or context masked out where `item` or `context` is False."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.features import FidFeature
+from trilith.model.features import FidFeature, MultiValued
 from trilith.model.features.entries import identities
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED, exact_numbers
 from trilith.model.features.rows import InputRows
+from trilith.model.fids import MISSING_IDENTITY
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.recommend.factors import attributes_of_items, remainder_of
 
@@ -21,11 +23,14 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, Bool
     from trilith.model.features import Feature, FeatureSpec
     from trilith.serving import predict_pb2 as pb
+    from trilith.serving.config import RecommendSettings
 
     Values = np.ndarray[Any, Any]
 
 # Each filter scans all items.
 _MOST_FILTERS = 32
+# The values of a categorical attribute that withdraw an item. "False" and "FALSE" have the ID of "false".
+_UNAVAILABLE = ("false", "0", "no", "No", "NO")
 
 
 class AttributeFilter(NamedTuple):
@@ -33,6 +38,7 @@ class AttributeFilter(NamedTuple):
 
     `any_of` and `none_of` hold sorted values (NaN: unknown). `at_least` and `at_most` hold one bound each.
     Integers too large for float64 are stored as complex numbers, with the rounding error as imaginary part.
+    `is_positive` requires a number above 0, or none.
     """
 
     feature: str
@@ -40,6 +46,7 @@ class AttributeFilter(NamedTuple):
     none_of: Values
     at_least: Values
     at_most: Values
+    is_positive: bool = False
 
 
 def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool) -> Bool:
@@ -52,6 +59,8 @@ def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], am
             among = among & _is_in(values, one.any_of)
         if len(one.none_of):
             among = among & ~_is_in(values, one.none_of)
+        if one.is_positive:
+            among = among & ~(values <= 0)
         with np.errstate(invalid="ignore"):  # of complex NaN
             if len(one.at_least):
                 among = among & (values >= one.at_least)
@@ -61,12 +70,17 @@ def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], am
 
 
 def _is_in(values: Values, ascending: Values) -> Bool:
-    """Test membership by binary search for long lists, because np.isin() would sort all items."""
+    """Test membership by binary search for long lists, because np.isin() would sort all items.
+
+    An item with several values is a member if any of them is.
+    """
     found: Bool = (
         np.isin(values, ascending)
         if len(ascending) < 10
         else ascending.take(np.searchsorted(ascending, values), mode="clip") == values
     )
+    if values.ndim > 1:
+        return np.asarray(found.any(axis=1))
     return found | np.isnan(values) if np.isnan(ascending[-1]) else found
 
 
@@ -83,10 +97,21 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attribu
         if one.feature not in by_name:
             raise FeatureValueError(
                 one.feature,
-                "cannot be used in a filter; filters accept only categorical and numeric features that "
+                "cannot be used in a filter; filters accept only categorical, multi_valued and numeric features that "
                 f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
             )
     return [_filter(one, by_name[one.feature], spec) for one in messages]
+
+
+def availability(settings: RecommendSettings, spec: FeatureSpec) -> list[AttributeFilter]:
+    """Return the filter that serve.recommend.available adds to every request, if the job sets it."""
+    if settings.available is None:
+        return []
+    feature, unset = attributes_of_items(spec)[settings.available], np.empty(0)
+    if isinstance(feature, FidFeature):
+        none_of = np.sort(values_of(feature, _UNAVAILABLE, spec))
+        return [AttributeFilter(feature.name, unset, none_of, unset, unset)]
+    return [AttributeFilter(feature.name, unset, unset, unset, unset, is_positive=True)]
 
 
 def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> AttributeFilter:
@@ -113,6 +138,11 @@ def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Valu
         return np.empty(0)
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
     rows = InputRows(columns, np.zeros(len(texts), np.int64), spec.missing)
+    if isinstance(feature, MultiValued):
+        # Each string is one value, as in a list, unless it holds the separator.
+        found = replace(feature, attribute_of=None).extract(rows, {})
+        lacking = np.full(np.count_nonzero(found.lengths == 0), MISSING_IDENTITY)
+        return np.append(identities(found.fids), lacking).astype(np.float64)
     if isinstance(feature, FidFeature):
         return identities(feature.extract(rows, {}).fids).astype(np.float64)
     unreadable = rows.numbers(feature.name, feature.columns[0]).unreadable

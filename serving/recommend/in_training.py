@@ -111,7 +111,9 @@ class TrainingRecommender:
         batch = replace(
             batch, columns=self._crossed({**batch.columns, self.item: FidColumn(items)})
         )
-        return self._predictor.logits(self._completed(batch, None)).reshape(len(items), -1)[:, 0]
+        logits = self._predictor.logits(self._completed(batch, None)).reshape(len(items), -1)[:, 0]
+        shares = self._factoriser.shares
+        return logits if shares is None else logits + shares.offsets(items, self._predictor.pull)
 
     def _completed(self, batch: Batch, slates: I64 | None) -> Batch:
         """Fill in attributes and statistics. Histories stay, because the shards lack the batch's own events."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.errors import MissingExtraError
-from trilith.model.fids import is_anonymous
+from trilith.model.fids import is_anonymous, slot_prefix
 from trilith.ps.state.names import (
     MOST_NAME_BYTES,
     has_overlong_name,
@@ -28,7 +28,9 @@ from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64, Bool
+    from trilith.model.features import FeatureSpec
     from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.recommend.factors import DescribesItems
     from trilith.serving.replica.row_store import RowReader
     from trilith.serving.replica.weights import WeightSource
 
@@ -49,12 +51,25 @@ def read_rows(weights: WeightSource, table: str, fids: U64) -> F32:
     return weights.read({table: fids}).rows[table]
 
 
+def warm_up_catalog(described: DescribesItems, spec: FeatureSpec) -> None:
+    """Call each kernel of a catalog once, so that no request waits for compilation."""
+    catalog = ItemCatalog(described.dim, attribute_names(spec))
+    fids = np.array([slot_prefix(described.item.name, described.item.slot)], np.uint64)
+    catalog.put(fids, described.of_items(fids))
+    catalog.items.best(np.zeros(described.dim, np.float32), 1, catalog.items.is_there)
+    catalog.warm_up_model_changes()
+
+
 class CatalogKeeper:
     """Keeps the retrieval item catalog and its IVF index up to date. Allows one writer and many readers."""
 
-    def __init__(self, predictor: Predictor, exact_up_to: int | None) -> None:
-        self._replica, self._weights = predictor.replica, predictor.weights
-        self._factoriser = Factoriser(predictor)
+    def __init__(
+        self, predictor: Predictor, exact_up_to: int | None, items: DescribesItems | None = None
+    ) -> None:
+        """Create the keeper. By default, the model's factors describe the items."""
+        self.replica, self._weights = predictor.replica, predictor.weights
+        self._factoriser = items or Factoriser(predictor)
+        self._state_tables = [one.table for one in predictor.spec.enrichers]
         self._exact_up_to = exact_up_to
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
         self.groups: IvfIndex | None = None
@@ -73,8 +88,8 @@ class CatalogKeeper:
     def look(self) -> None:
         """Scan the replica for new and changed items, and queue them."""
         item, catalog = self._factoriser.item, self.catalog
-        tables = (*name_tables_in(self._replica.stores), item.table)
-        readers = [one for name in tables for one in self._replica.readers(name)]
+        tables = (*name_tables_in(self.replica.stores), item.table)
+        readers = [one for name in tables for one in self.replica.readers(name)]
         self._watched = {
             one: self._watched.get(one) or RowChanges(one, item.slot) for one in readers
         }
@@ -89,8 +104,10 @@ class CatalogKeeper:
         changed = changed[~self._waits[changed]]
         self._waits[changed] = True
         self._changed.extendleft(_chunks(catalog.items.fids[changed]))
+        # An item's attributes may come from another shard than its embedding, and so arrive later.
+        readers += [one for name in self._state_tables for one in self.replica.readers(name)]
         learned = (
-            self._replica.version().newest_event_ts_us,
+            self.replica.version().newest_event_ts_us,
             [(id(one), one.writes) for one in readers],
         )
         if learned != self._learned:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import threading
-import weakref
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,17 +14,19 @@ from trilith.model.assemble import select
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.platt import log_odds
+from trilith.model.retrieval_logs import HadItems
 from trilith.ps.state.names import decoded_names
-from trilith.serving.errors import BadRequestError, FeatureValueError, NotReadyError
+from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.given_histories import (
     given_items,
     user_histories,
     with_given_histories,
 )
-from trilith.serving.recommend.catalog import ItemCatalog
-from trilith.serving.recommend.factors import Factoriser, attribute_names, attributes_in
-from trilith.serving.recommend.filters import filters_of, passes, values_of
-from trilith.serving.recommend.keeper import CatalogKeeper, read_rows
+from trilith.serving.recommend.factors import Factoriser, attributes_in
+from trilith.serving.recommend.filters import availability, filters_of, passes, values_of
+from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
+from trilith.serving.recommend.keeper_thread import KeeperThread
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.similarity import (
     POPULAR,
@@ -50,14 +50,9 @@ if TYPE_CHECKING:
     from trilith.serving.predict.query import Query
     from trilith.serving.recommend.filters import AttributeFilter
 
-logger = logging.getLogger(__name__)
-
 DEFAULT_K = 10
 # See RecommendSettings.shortlist.
 _LISTED, _LISTED_COUNTED = 500, 2_000
-# The pause between maintenance rounds, and each phase's time budget. Sweeping takes a tenth of a core.
-_PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
-_AFTER_FAILURE_S = 5.0
 # The oversampling factor of an approximate search with filters.
 _SPARE = 8
 
@@ -83,46 +78,24 @@ class Recommender:
         own = (one for one in spec.features if self._item.name in (one.name, one.attribute_of))
         self._of_items = {column for one in own for column in one.columns}
         self._lock = threading.Lock()
-        self._thread: threading.Thread | None = None
-        self._loaded, self._closed = threading.Event(), threading.Event()
-        weakref.finalize(self, self._closed.set)
+        self._available, self._had = availability(settings, spec), HadItems.of(spec)
+        self._thread = KeeperThread(self.keeper, clock)
 
     def start(self) -> None:
         """Start the catalog thread. Idempotent."""
-        with self._lock:
-            if self._thread is None:
-                given = self.keeper, self._clock, self._loaded, self._closed
-                self._thread = threading.Thread(
-                    target=_keep, args=given, name="catalog", daemon=True
-                )
-                self._thread.start()
+        self._thread.start()
 
     def close(self) -> None:
-        self._closed.set()
-        if self._thread is not None:
-            self._thread.join(_AFTER_FAILURE_S)
+        self._thread.close()
 
     def wait_loaded(self, timeout_s: float) -> None:
         """Wait until the catalog has loaded all items. Raises NotReadyError on timeout."""
-        if self._predictor.replica.ready:
-            self.start()
-        if not self._loaded.wait(timeout_s):
-            raise NotReadyError(
-                f"this server is still loading its items ({len(self.keeper.catalog):,} so far); try "
-                "again shortly"
-            )
+        self._thread.wait_loaded(timeout_s)
 
     def warm_up_model(self) -> None:
         """Call each kernel once, so that no request waits for compilation."""
-        other, fids = (
-            ItemCatalog(self._factoriser.dim, attribute_names(self._spec)),
-            self._fids(["0"]),
-        )
         with self._lock:
-            other.put(fids, self._factoriser.of_items(fids))
-        items = other.items
-        items.best(np.zeros(self._factoriser.dim, np.float32), 1, items.is_there)
-        other.warm_up_model_changes()
+            warm_up_catalog(self._factoriser, self._spec)
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
@@ -142,6 +115,7 @@ class Recommender:
                 "this feature describes the item to recommend; remove it from the request's context",
             )
         filters, excluded = filters_of(request.where, self._spec), self._fids(request.exclude)
+        filters += self._available
         if request.similar_to:
             return self._similar(self._fids(request.similar_to), context, k, filters, excluded)
         if request.guest and not user_histories(self._spec):
@@ -178,6 +152,8 @@ class Recommender:
             guest = replace(stored, guest=context.guest)
             batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
         found += [each.columns[one.name].fids for each in batches for one in own]
+        if self._had is not None:
+            found.append(self._had.of_user(batch, 0, self._predictor.pull))
         return np.unique(np.concatenate(found))
 
     def _similar(
@@ -285,6 +261,10 @@ class Recommender:
         self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int, *, is_ranked: bool
     ) -> TopItems:
         found = self._predictor.predict_batch(batch)
+        if (shares := self._factoriser.shares) is not None:
+            offsets = shares.offsets(batch.columns[self._item.name].fids, self._predictor.pull)
+            odds = np.exp(log_odds(found.probabilities) + offsets)
+            found = replace(found, probabilities=odds / (1 + odds))
         if is_ranked:
             allowed = allowed[np.argsort(-found.probabilities[allowed], kind="stable")]
         best = allowed[:k]
@@ -309,30 +289,3 @@ class Recommender:
             len(self.keeper.catalog),
             [],
         )
-
-
-def _keep(
-    keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
-) -> None:
-    def repeat(step: Callable[[], bool], longest_s: float) -> bool:
-        """Call `step` until it returns False or `longest_s` passes. Return whether work remains."""
-        until_s = clock.monotonic_s() + longest_s
-        while not closed.is_set() and step():
-            if clock.monotonic_s() > until_s:
-                return True
-        return False
-
-    pause_s = 0.0
-    while not closed.wait(pause_s):
-        try:
-            keeper.look()
-            is_behind = repeat(keeper.catch_up, _CATCH_UP_S)
-            if keeper.has_all:
-                loaded.set()
-                repeat(keeper.regroup, _REGROUP_S)
-                repeat(keeper.sweep, _SWEEP_S)
-            pause_s = 0.0 if is_behind else _PAUSE_S
-        except Exception:
-            logger.exception("cannot update the item catalog; reloading it")
-            keeper.forget()
-            pause_s = _AFTER_FAILURE_S

@@ -26,24 +26,30 @@ from trilith.ps.state.names import decoded_names
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
 from trilith.serving.prediction import Prediction
-from trilith.serving.recommend.filters import values_of
-from trilith.serving.recommend.keeper import read_rows
+from trilith.serving.recommend.factors import attributes_of_items
+from trilith.serving.recommend.filters import availability, filters_of, values_of
+from trilith.serving.recommend.keeper import are_items, read_rows, warm_up_catalog
+from trilith.serving.recommend.keeper_thread import KeeperThread
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.recommender import DEFAULT_K, Recommender
+from trilith.serving.recommend.sourced_filters import FilteredItems
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.base.clock import Clock
     from trilith.model.recommender.retrieval import Retrieved
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
+    from trilith.serving.recommend.filters import AttributeFilter
 
 _US = 1_000_000
 # A model whose newest event is older than this is taken to hold a past log, and answers as of that event.
 _PAST_US = 86_400 * _US
+# A scan of the catalog gives the ranker this many more candidates than a request needs.
+_SCANNED = 200
 
 
 def recommender_of(
@@ -52,36 +58,59 @@ def recommender_of(
     """Return what answers a model's Recommend requests, or None if its job does not recommend."""
     if (item := predictor.spec.recommended) is None:
         return None
+    settings = settings or RecommendSettings(item)
     if isinstance(model := predictor.make_model(), Recommending):
-        return SourcedRecommender(predictor, model, clock, most)
-    return Recommender(predictor, settings or RecommendSettings(item), clock, most)
+        return SourcedRecommender(predictor, model, settings, clock, most)
+    return Recommender(predictor, settings, clock, most)
 
 
 class SourcedRecommender:
-    """A thread-safe recommender that reads only the rows of a request's candidates, and needs no catalog."""
+    """A thread-safe recommender that reads only the rows of a request's candidates.
 
-    def __init__(self, predictor: Predictor, model: Recommending, clock: Clock, most: int) -> None:
+    If items have attributes, it also keeps a catalog, which it scans if too few candidates pass the filters.
+    It calls `before_scan` first.
+    """
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        model: Recommending,
+        settings: RecommendSettings,
+        clock: Clock,
+        most: int,
+    ) -> None:
         """Create the recommender, which uses `model` exclusively. `most` limits k and the lists of a request."""
         self._predictor, self._clock, self._most = predictor, clock, most
         self._retrieval, self._table = model.retrieval, model.table
         features = {one.name: one for one in predictor.spec.with_fids}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._lock = threading.Lock()
+        self._available = availability(settings, predictor.spec)
+        self.filtered = FilteredItems(predictor) if attributes_of_items(predictor.spec) else None
+        self._thread = self.filtered and KeeperThread(self.filtered.keeper, clock)
+        self.before_scan: Callable[[], None] = lambda: None
 
     def start(self) -> None:
-        """Do nothing, because there is no background work."""
+        """Start the catalog thread, if there is a catalog. Idempotent."""
+        if self._thread is not None:
+            self._thread.start()
 
     def close(self) -> None:
-        """Do nothing, because there is no background work."""
+        if self._thread is not None:
+            self._thread.close()
 
     def wait_loaded(self, timeout_s: float) -> None:
-        """Do nothing, because a ready replica has all that a request needs."""
+        """Wait until the catalog, if there is one, has loaded all items. Raises NotReadyError on timeout."""
+        if self._thread is not None:
+            self._thread.wait_loaded(timeout_s)
 
     def warm_up_model(self) -> None:
         """Call each kernel once, so that no request waits for compilation."""
         with self._lock:
             requests = self._requests(np.zeros(1, np.uint64), self._identities(["0"]), 0.0)
             self._retrieval.retrieve(requests, DEFAULT_K, self._predictor.pull)
+        if self.filtered is not None:
+            warm_up_catalog(self.filtered, self._predictor.spec)
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
@@ -91,6 +120,7 @@ class SourcedRecommender:
                 raise BadRequestError(
                     f"{name} is {size}, but this server's limit is {self._most} (serve.max_candidates)"
                 )
+        filters = filters_of(request.where, self._predictor.spec) + self._available
         weights = self._predictor.weights.read({})
         now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
         if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
@@ -107,18 +137,13 @@ class SourcedRecommender:
         # A session may be longer than a history.
         had = session[:0] if request.include_had or self._retrieval.state.repeats else session
         excluded = np.concatenate([self._identities(request.exclude), similar_to, had])[None]
-        with self._lock:
-            found = self._retrieval.retrieve(
-                requests,
-                k,
-                self._predictor.pull,
-                excluded=excluded,
-                include_had=request.include_had,
-            )
+        found, passing = self._candidates(
+            requests, k, filters, excluded, include_had=request.include_had
+        )
         scores = self._retrieval.ranker.scores(weights.dense[RANKER], found.x)
         probabilities = softmax(scores, found.listed.offsets)
         order = self._by_similarity(found, scores) if len(similar_to) else np.argsort(-scores)
-        best, names = self._named(found.listed.items, order, k)
+        best, names = self._named(found.listed.items, order[passing[order]], k)
         prediction = Prediction(
             probabilities[best],
             weights.version,
@@ -132,6 +157,33 @@ class SourcedRecommender:
         return TopItems(
             names, replace(context, candidates=shown), prediction, max(among, 0), reasons
         )
+
+    def _candidates(
+        self,
+        requests: Requests,
+        k: int,
+        filters: Sequence[AttributeFilter],
+        excluded: I64,
+        *,
+        include_had: bool,
+    ) -> tuple[Retrieved, Bool]:
+        """Return a request's candidates, and a mask of those that pass the filters: k or more, if they exist."""
+        pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
+        while True:
+            with self._lock:
+                found = self._retrieval.retrieve(
+                    requests, k, pull, excluded=excluded, extra=extra[None], include_had=include_had
+                )
+            fids = self._retrieval.state.item_fids(found.listed.items)
+            if self.filtered is None:
+                return found, np.ones(len(fids), np.bool_)
+            passing = self.filtered.pass_filters(fids, filters)
+            passing[passing] = are_items(fids[passing], self._predictor.weights)
+            if np.count_nonzero(passing) >= k or len(extra) < scanned:
+                return found, passing
+            self.before_scan()
+            scanned = 4 * scanned or _SCANNED + k + excluded.size
+            extra = self.filtered.scan(scanned, filters)
 
     def _requests(self, users: U64, session: I64, now_s: float) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""

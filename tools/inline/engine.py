@@ -190,6 +190,7 @@ class InlineEngine:
             late=ledger.late,
             retimed=ledger.retimed,
             repeated=ledger.repeated,
+            catalog_updates=ledger.catalog_updates,
             passed_over=ledger.positions_skipped,
             quarantined=ledger.quarantine.reasons,
             state="finished",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -22,6 +23,7 @@ from trilith.serving.recommend.sourced import recommender_of
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.serving import predict_pb2 as pb
+    from trilith.serving.recommend.keeper import CatalogKeeper
     from trilith.serving.recommend.messages import Recommendation
     from trilith.tools.inline.engine import InlineEngine
 
@@ -67,10 +69,10 @@ class InlineRecommender:
         """Return the response to a request. Raises BadRequestError."""
         engine, recommender = self._engine, self._recommender
         context = context_of(request, self._rules, engine.clock.now_us())
-        trained = engine.shards[0].trained.records
-        if isinstance(recommender, Recommender) and trained != self._loaded_at:
-            recommender.keeper.load(self._items())
-            self._loaded_at = trained
+        if isinstance(recommender, Recommender):
+            self._load(recommender.keeper)
+        elif recommender.filtered is not None:
+            recommender.before_scan = partial(self._load, recommender.filtered.keeper)
         best = recommender.recommend(request, context)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         among = best.among
@@ -78,6 +80,12 @@ class InlineRecommender:
             # No replica holds the table, which has one more row for the counts of all items.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
         return recommendation_from(prediction, best.items, among, best.reasons)
+
+    def _load(self, keeper: CatalogKeeper) -> None:
+        """Bring the catalog up to date if the model has read records since the last time."""
+        if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
+            keeper.load(self._items())
+            self._loaded_at = trained
 
     def _items(self) -> U64:
         """Return the feature IDs of all items whose original ID is stored."""

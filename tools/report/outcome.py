@@ -46,6 +46,7 @@ def outcome(
         "late": progress.late,
         "retimed": progress.retimed,
         "repeated": progress.repeated,
+        "catalog_updates": progress.catalog_updates,
         "passed_over": progress.passed_over,
         "quarantined": sum(progress.quarantined.values()),
         "event_ts_us": progress.event_ts_us,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -23,12 +23,13 @@ from trilith.model.values import shown
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.base.clock import Clock
-    from trilith.model.assemble import ExampleSpec
-    from trilith.model.batch import Batch, Lookup
+    from trilith.model.assemble import BadRow, ExampleSpec
+    from trilith.model.batch import Batch, IdTexts, Lookup
+    from trilith.model.catalog_updates import UpdateRule
     from trilith.model.explode import ExplodeSpec
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -43,6 +44,7 @@ class CountedExamples(NamedTuple):
     learned: Each training example's index in `batch`, or -1 if already counted. None means the same order.
     numbers: The values whose means are tracked (model.assemble), if any.
     views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
+    stores: A mask of the rows whose attributes are stored, or None for those of `views`.
     """
 
     batch: Batch
@@ -51,6 +53,7 @@ class CountedExamples(NamedTuple):
     learned: I64 | None = None
     numbers: F64 | None = None
     views: Bool | None = None
+    stores: Bool | None = None
 
     def learning(self, rows: I64) -> CountedExamples:
         """Return a copy that trains only on `rows`. All examples still update stateful features."""
@@ -70,7 +73,21 @@ class CountedExamples(NamedTuple):
             learned,
             None if self.numbers is None else self.numbers[own],
             None if self.views is None else self.views[own],
+            None if self.stores is None else self.stores[own],
         )
+
+
+class CatalogUpdates(NamedTuple):
+    """The number of a batch's catalog updates, and the items that they make recommendable.
+
+    items: The feature IDs of those items, by embedding table. names: Their original strings.
+    event_ts_us: The time of the latest update.
+    """
+
+    records: int
+    items: Mapping[str, U64]
+    names: IdTexts | None
+    event_ts_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +99,7 @@ class Prepared:
     replayed: The number of replayed examples at the batch's end, which have no record (worker.stream.replay).
     keys: The deduplication keys of all usable records, including those that negative sampling dropped.
     seen: The examples that update count and sequence features, until worker.enrichment fills in the features.
+    updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
     """
 
     records: MicroBatch
@@ -92,6 +110,7 @@ class Prepared:
     keys: EventKeys | None = None
     repeated: int = 0
     seen: CountedExamples | None = None
+    updates: CatalogUpdates | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
@@ -117,7 +136,9 @@ class Prepared:
         """Reject the records of `rows`. Return the batch without them, and the indices of the rows kept."""
         good = self.records.reject(dict.fromkeys(rows.tolist(), reason))
         left = np.flatnonzero(np.isin(self.records.places, good.places))
-        return Prepared(good, select(self.batch, left), self.retimed, repeated=self.repeated), left
+        batch = select(self.batch, left)
+        kept = Prepared(good, batch, self.retimed, repeated=self.repeated, updates=self.updates)
+        return kept, left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
         """Split the batch into views of n records. Requires one example per record and no corrected times."""
@@ -186,6 +207,9 @@ def _prepared(
         records.columns, event_ts_us, records.spans, ingest_us=clock.now_us()
     )
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
+    described = None
+    if bad and (rule := examples.update_rule) is not None:
+        records, bad, described = _without_updates(records, event_ts_us, bad, rule, examples)
     good = records.reject({b.row: b.reason for b in bad}, {b.row: b.value for b in bad})
     if len(good.places) < batch.size:
         # Some examples were rejected because of other examples of the same record.
@@ -210,9 +234,81 @@ def _prepared(
             seen = _with_counters(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
             seen = _read_before_counted(seen)
+        if seen is not None and features.drawn is not None:
+            # A drawn negative repeats the attributes of an old record, or those of another item.
+            seen = seen._replace(stores=np.asarray(seen.batch.labels) > 0)
+        if described is not None:
+            seen = _with_updates(seen, described.examples)
         if seen is not None and raw.ranks is not None:
             seen = seen._replace(batch=replace(seen.batch, ranks=raw.ranks_at(seen.places)))
-    return Prepared(good, batch, retimed, keys=keys, seen=seen)
+    updates = None if described is None else described.updates
+    return Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates)
+
+
+class _Described(NamedTuple):
+    """A batch's catalog updates, as examples that only store their attributes."""
+
+    examples: CountedExamples
+    updates: CatalogUpdates
+
+
+def _without_updates(
+    records: MicroBatch,
+    event_ts_us: I64,
+    bad: Sequence[BadRow],
+    rule: UpdateRule,
+    examples: ExampleSpec,
+) -> tuple[MicroBatch, Sequence[BadRow], _Described | None]:
+    """Take the valid catalog updates out of the rows that are no examples. Also return the other bad rows."""
+    rows = np.array([one.row for one in bad])
+    rows = rows[rule.matches(records.only(rows).columns)]
+    if not len(rows):
+        return records, bad, None
+    found = examples.assemble_updates(records.only(rows).columns, event_ts_us[rows])
+    reasons = {one.row: one for one in bad}
+    reasons |= {int(rows[one.row]): one for one in found.bad_rows}
+    rows = np.delete(rows, [one.row for one in found.bad_rows])
+    own, left = records.only(rows), np.delete(np.arange(len(records.places)), rows)
+    for row in rows.tolist():
+        del reasons[row]
+    bad = [replace(one, row=int(np.searchsorted(left, row))) for row, one in reasons.items()]
+    if not len(rows):
+        return records, bad, None
+    features, items, names = examples.features, {}, None
+    for item in (one for one in examples.named if one.name == features.recommended):
+        names = id_texts([item], own.columns, features.missing)
+        items[item.table] = names.fids
+    views = np.zeros(len(rows), np.bool_)
+    counted = CountedExamples(
+        found.batch, own.places, own.places, None, found.numbers, views, ~views
+    )
+    updates = CatalogUpdates(len(rows), items, names, int(event_ts_us[rows].max()))
+    return records.only(left), bad, _Described(counted, updates)
+
+
+def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> CountedExamples:
+    """Insert catalog updates among the counted examples, each before the first slate that begins after it."""
+    if seen is None:
+        return updates._replace(learned=np.empty(0, np.int64))
+    size = seen.batch.size
+    at = np.searchsorted(np.maximum.accumulate(seen.groups), updates.places, side="right")
+    order = np.insert(np.arange(size), at, size + np.arange(updates.batch.size))
+    learned = np.arange(size) if seen.learned is None else seen.learned
+    views = np.ones(size, np.bool_) if seen.views is None else seen.views
+    stores = views if seen.stores is None else seen.stores
+
+    def merged(own: Any, more: Any) -> Any:
+        return None if own is None else np.concatenate([own, more])[order]
+
+    return CountedExamples(
+        select(concatenated([seen.batch, updates.batch]), order),
+        merged(seen.groups, updates.groups),
+        merged(seen.places, updates.places),
+        np.where(learned < 0, -1, np.argsort(order)[learned]),
+        merged(seen.numbers, updates.numbers),
+        merged(views, updates.views),
+        merged(stores, updates.stores),
+    )
 
 
 def _read_before_counted(seen: CountedExamples) -> CountedExamples:

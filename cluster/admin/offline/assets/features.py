@@ -184,6 +184,8 @@ def _value(feature, example):
 def _is_missing(feature, value):
     if feature["kind"] == "numeric":
         return math.isnan(_number(value))
+    if feature["kind"] == "multi_valued":
+        return not _several(value, feature["separator"])
     return not (_text(_single(value)) if feature["kind"] == "categorical" else value)
 
 

@@ -1,0 +1,132 @@
+"""Store the last known values of a multi-valued feature per ID, such as an item's tags."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.arrow import Lists, nulls
+from trilith.model.batch import FidColumn
+from trilith.model.features.attributes import attribute_key_of, crosses_of
+from trilith.model.features.categorical import MultiValued
+from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.entries import identities, is_missing, latest_sources
+from trilith.model.fids import slot_prefix
+from trilith.ps.event_order import ORDER_WORDS
+from trilith.ps.merge_rules import KeepLatest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Self
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.arrow import Column
+    from trilith.model.batch import Batch
+    from trilith.model.features.cross import Cross
+    from trilith.model.features.enricher import Examples, Keys, Pull
+    from trilith.model.features.rows import InputRows
+    from trilith.model.features.spec import FeatureSpec
+
+# A row holds its time, the number of values, two 24-bit halves for each value, and its sort key.
+_COUNT, _VALUES = 1, 2
+_HALF_BITS = 24
+
+
+@dataclass(frozen=True)
+class AttributeLists(Enricher):
+    """Fills in multi-valued `attribute_of` features that have no values, and recomputes their crosses.
+
+    A list that holds only the missing ID clears the stored values. Only catalog updates have such lists.
+    """
+
+    features: tuple[MultiValued, ...]
+    crosses: tuple[Cross, ...]
+    expires: bool = False
+
+    table, rule = "@lists", KeepLatest()
+
+    @classmethod
+    def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
+        found = tuple(f for f in spec.features if isinstance(f, MultiValued) and f.attribute_of)
+        return cls(found, crosses_of(found, spec), expires)
+
+    @property
+    def width(self) -> int:
+        return _VALUES + 2 * max(one.max_values for one in self.features) + ORDER_WORDS
+
+    @property
+    def key_features(self) -> list[str]:
+        return [one.attribute_of or "" for one in self.features]
+
+    @property
+    def id_columns(self) -> tuple[str, ...]:
+        return (*super().id_columns, *(one.name for one in self.crosses))
+
+    def keys(self, examples: Examples) -> Keys:
+        return examples.keys([*map(attribute_key_of, self.features)])
+
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
+        del pull
+        size, updates = examples.batch.size, np.zeros_like(rows)
+        for one, places in zip(self.features, keys.places, strict=True):
+            column = examples.columns[one.name]
+            has_values, column = column.lengths > 0, column.only(~is_missing(column.fids))
+            source, new, written = latest_sources(examples, places, has_values, rows, updates)
+            _write(updates, new, column.take(written, one.max_values))
+            # Each example takes its own values, those of an earlier example, or a stored row.
+            chosen = np.where(source > 0, source - 1, size + places)
+            chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
+            both = FidColumn.concatenated([column, _read(rows, one)])
+            examples.columns[one.name] = both.take(chosen)
+        self._cross(examples.columns)
+        return Enriched(keys.fids, rows, updates)
+
+    def logged(self, batch: Batch) -> Mapping[str, Column]:
+        found = {}
+        for one in self.features:
+            column = batch.columns[one.name]
+            offsets = np.append(0, np.cumsum(column.lengths))
+            found[served_column(one)] = Lists(offsets, pa.array(identities(column.fids))).column
+        return found
+
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+        columns = dict(batch.columns)
+        for one in self.features:
+            if rows.says(name := served_column(one)):
+                served = MultiValued(one.name, name, one.slot).extract(rows, {})
+                is_logged = ~nulls(rows.column(one.name, name))
+                columns[one.name] = columns[one.name].replaced(is_logged, served)
+        self._cross(columns)
+        return replace(batch, columns=columns)
+
+    def _cross(self, columns: dict[str, FidColumn]) -> None:
+        for cross in self.crosses:
+            columns[cross.name] = cross.crossed(columns)
+
+
+def _read(rows: F32, feature: MultiValued) -> FidColumn:
+    """Return the feature IDs that each row holds."""
+    words = rows.view(np.uint32)
+    counts = words[:, _COUNT].astype(np.int64)
+    at, low = _cells(counts)
+    fids = words[at, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[at, low]
+    return FidColumn(
+        fids | slot_prefix(feature.name, feature.slot), np.append(0, np.cumsum(counts))
+    )
+
+
+def _write(rows: F32, changed: I64, column: FidColumn) -> None:
+    """Store the IDs of example i in the row changed[i]."""
+    words, values = rows.view(np.uint32), identities(column.fids)
+    at, low = _cells(column.lengths)
+    words[changed, _COUNT] = column.lengths
+    words[changed[at], low + 1], words[changed[at], low] = np.divmod(values, 1 << _HALF_BITS)
+
+
+def _cells(counts: I64) -> tuple[I64, I64]:
+    """Return the row and the first word of each value, given the number of values in each row."""
+    at = np.repeat(np.arange(len(counts)), counts)
+    return at, _VALUES + 2 * (np.arange(len(at)) - (np.cumsum(counts) - counts)[at])

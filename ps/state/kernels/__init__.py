@@ -1,0 +1,4 @@
+"""Numba kernels for state updates. They take plain arrays, and never allocate.
+
+Interface: `keep.keep_rows`.
+"""

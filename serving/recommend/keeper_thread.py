@@ -1,0 +1,85 @@
+"""The background thread that keeps a recommender's catalog up to date."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from typing import TYPE_CHECKING
+
+from trilith.serving.errors import NotReadyError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.clock import Clock
+    from trilith.serving.recommend.keeper import CatalogKeeper
+
+logger = logging.getLogger(__name__)
+
+# The pause between maintenance rounds, and each phase's time budget. Sweeping takes a tenth of a core.
+_PAUSE_S, _CATCH_UP_S, _REGROUP_S, _SWEEP_S = 0.05, 0.25, 0.1, 0.005
+_AFTER_FAILURE_S = 5.0
+
+
+class KeeperThread:
+    """Runs a catalog keeper from start() until it is closed or freed. Thread-safe."""
+
+    def __init__(self, keeper: CatalogKeeper, clock: Clock) -> None:
+        self.keeper, self._clock = keeper, clock
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._loaded, self._closed = threading.Event(), threading.Event()
+        weakref.finalize(self, self._closed.set)
+
+    def start(self) -> None:
+        """Start the catalog thread. Idempotent."""
+        with self._lock:
+            if self._thread is None:
+                given = self.keeper, self._clock, self._loaded, self._closed
+                self._thread = threading.Thread(
+                    target=_keep, args=given, name="catalog", daemon=True
+                )
+                self._thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(_AFTER_FAILURE_S)
+
+    def wait_loaded(self, timeout_s: float) -> None:
+        """Wait until the catalog has loaded all items. Raises NotReadyError on timeout."""
+        if self.keeper.replica.ready:
+            self.start()
+        if not self._loaded.wait(timeout_s):
+            raise NotReadyError(
+                f"this server is still loading its items ({len(self.keeper.catalog):,} so far); try "
+                "again shortly"
+            )
+
+
+def _keep(
+    keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
+) -> None:
+    def repeat(step: Callable[[], bool], longest_s: float) -> bool:
+        """Call `step` until it returns False or `longest_s` passes. Return whether work remains."""
+        until_s = clock.monotonic_s() + longest_s
+        while not closed.is_set() and step():
+            if clock.monotonic_s() > until_s:
+                return True
+        return False
+
+    pause_s = 0.0
+    while not closed.wait(pause_s):
+        try:
+            keeper.look()
+            is_behind = repeat(keeper.catch_up, _CATCH_UP_S)
+            if keeper.has_all:
+                loaded.set()
+                repeat(keeper.regroup, _REGROUP_S)
+                repeat(keeper.sweep, _SWEEP_S)
+            pause_s = 0.0 if is_behind else _PAUSE_S
+        except Exception:
+            logger.exception("cannot update the item catalog; reloading it")
+            keeper.forget()
+            pause_s = _AFTER_FAILURE_S

@@ -1,0 +1,56 @@
+"""Filter the candidates of the model kind `recommender`, and find more in a catalog if too few pass."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.entries import identities
+from trilith.model.recommender.kernels.merges import COUNTS, LATEST
+from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, doubles
+from trilith.serving.recommend.factors import ItemFactors, attributes_in, items_batch
+from trilith.serving.recommend.filters import passes
+from trilith.serving.recommend.keeper import CatalogKeeper
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.recommend.filters import AttributeFilter
+
+# The count that orders a scan, among HALF_LIVES_S: that of a day.
+_DAY = 2
+
+
+class FilteredItems:
+    """Tests items against filters, and keeps a catalog of all items' attributes and popularity."""
+
+    dim = 0
+
+    def __init__(self, predictor: Predictor) -> None:
+        self._predictor, spec = predictor, predictor.spec
+        [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
+        self._unknown = np.full(spec.dense_width, np.nan, np.float32)
+        self.keeper = CatalogKeeper(predictor, None, self)
+
+    def of_items(self, fids: U64) -> ItemFactors:
+        """Return the items' attributes, and a popularity that keeps its order while an item has no events."""
+        rows = doubles(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
+        scores = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
+        return ItemFactors(scores.astype(np.float32)[:, None], self._attributes(fids))
+
+    def pass_filters(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
+        """Return a mask of the items whose newest attributes pass the filters."""
+        every = np.ones(len(fids), np.bool_)
+        return passes(filters, self._attributes(fids), every) if filters and len(fids) else every
+
+    def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
+        """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
+        items = self.keeper.catalog.items
+        allowed = passes(filters, items.attributes, items.is_there)
+        return identities(items.fids[items.best(np.empty(0, np.float32), count, allowed)])
+
+    def _attributes(self, fids: U64) -> Mapping[str, F64]:
+        return attributes_in(self._predictor, items_batch(self._predictor, fids, self._unknown))
