@@ -32,7 +32,11 @@ from trilith.job.resolve_examples import (
 )
 from trilith.job.resolve_guard import column_checks, guard_of
 from trilith.job.resolve_negatives import check_negatives, sampling_of
-from trilith.job.resolve_recommender import check_recommender, with_recommender_tables
+from trilith.job.resolve_recommender import (
+    check_recommender,
+    with_item_attributes,
+    with_recommender_tables,
+)
 from trilith.job.resolve_runtime import (
     check_cluster,
     cluster_section,
@@ -199,7 +203,7 @@ def _model_plan(
     features = with_enrichers(job, features, errors)
     defaults = Defaults(job, learned)
     with errors.located_at("model"):
-        make_model = defaults.model_maker(features.layout)
+        make_model = defaults.model_maker(with_item_attributes(features))
     if bases is not None:
         if job.settings.model.pools and features.layout.has_derived:
             errors.reject(

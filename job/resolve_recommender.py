@@ -13,6 +13,7 @@ from trilith.model.recommender.events import EventWeights
 if TYPE_CHECKING:
     from trilith.job.document import KeyPath
     from trilith.job.job_file import LoadedJob
+    from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.shard_spec import ShardSpec
 
@@ -80,7 +81,15 @@ def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
     columns = {one.name: getattr(one, "column", None) or one.name for one in job.settings.features}
     user, item = (columns.get(name, name) for name in (model.user, model.item))
     weights = tuple((model.weights or {}).items())
-    return EventWeights(item, user=user, event=model.event, weights=weights)
+    guest = columns.get(model.guest or "")
+    return EventWeights(item, user=user, guest=guest, event=model.event, weights=weights)
+
+
+def with_item_attributes(features: FeatureSpec) -> FeatureLayout:
+    """Return the layout of the features, with the attributes of the recommended items."""
+    own = (one for one in features.features if one.attribute_of)
+    attributes = tuple(one for one in own if one.attribute_of == features.recommended)
+    return replace(features.layout, attributes=attributes) if attributes else features.layout
 
 
 def with_recommender_tables(shards: tuple[ShardSpec, ...], model: Model) -> tuple[ShardSpec, ...]:
@@ -99,7 +108,8 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
         for one in features
         if one.kind == "categorical" and getattr(one, "attribute_of", None) is None
     ]
-    for key, name in (("user", model.user), ("item", model.item)):
+    ids = {"user": model.user, "item": model.item} | ({"guest": model.guest} if model.guest else {})
+    for key, name in ids.items():
         if name not in plain:
             errors.reject(
                 ("model", key),
@@ -108,12 +118,14 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
             )
     if model.user == model.item:
         errors.reject(("model", "item"), "user and item must be different features")
+    if model.guest in (model.user, model.item):
+        errors.reject(("model", "guest"), "guest must be a different feature than user and item")
     for place, one in enumerate(features):
-        is_id = one.name in (model.user, model.item)
+        is_id = one.name in ids.values()
         if not is_id and getattr(one, "attribute_of", None) != model.item:
             errors.reject(
                 ("features", place),
-                f"a recommender uses only {model.user}, {model.item} and the item's attributes; set "
+                f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "
                 f"attribute_of: {model.item}, or leave {one.name} out",
             )
         for key in ("table", "slot", "learning_rate", "in_requests"):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.fids import is_anonymous
+from trilith.model.recommender.guests import logins_of
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.updates import changes_of
 from trilith.ps.messages import Origin, RowGradients
@@ -76,7 +77,16 @@ class RecommenderLearner(SynchronousLearner):
         pulled = self._client.begin_pull({}, dense=True).result()
         trained = self._retrieval.events(self._client.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
-        changes = changes_of(self._retrieval, batch, users, items, sampled, self._client.pull)
+        if self._options.guest is None:
+            changes = changes_of(self._retrieval, batch, users, items, sampled, self._client.pull)
+        else:
+            guests, pull = batch.columns[self._options.guest].fids, self._client.pull
+            logins = logins_of(self._retrieval.state, batch, users, guests, items, pull)
+            users = logins.owners
+            changes = changes_of(
+                self._retrieval, batch, users, items, sampled, logins.applied(pull)
+            )
+            changes = changes._replace(updates=logins.before(changes.updates))
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
         step = replace(

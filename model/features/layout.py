@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.model.features.feature import AnyPooling
+    from trilith.model.features.feature import AnyPooling, Feature
     from trilith.ps.dense import Parts
 
 
@@ -37,6 +37,7 @@ class FeatureLayout:
     normalised: The dense inputs that are quantile-normalized.
     counted: The number of real-time count features, which come last among the dense inputs.
     vectors: The names of the vector features, which span several dense inputs.
+    attributes: The features that are stored for each recommended item.
     """
 
     fields: tuple[FidField, ...]
@@ -44,6 +45,7 @@ class FeatureLayout:
     normalised: tuple[str, ...] = ()
     counted: int = 0
     vectors: tuple[str, ...] = ()
+    attributes: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
 
     @cached_property
     def spans(self) -> Mapping[str, slice]:
@@ -56,7 +58,7 @@ class FeatureLayout:
     @property
     def has_derived(self) -> bool:
         """Whether the model computes per-example embeddings from vectors or attention (model.models.derived)."""
-        return bool(self.vectors) or any(field.is_attended for field in self.fields)
+        return bool(self.vectors) or any(one.is_attended for one in self.fields)
 
     @property
     def things(self) -> int:
@@ -69,7 +71,7 @@ class FeatureLayout:
 
     def parts(self, dim: int) -> Parts:
         """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
-        vectors = ((field.name, dim) for field in self.fields)
+        vectors = ((one.name, dim) for one in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
 
     @property

@@ -41,7 +41,8 @@ class Recommending(Counting):
 class RecommenderModel(ModelOptions):
     """Top-k recommendations from positive events alone, such as views or purchases. The job needs no label.
 
-    Candidates come from co-occurrence, popularity and the user's own items, and a small network ranks them.
+    Candidates come from co-occurrence, popularity, the user's own items and the items' attributes, and
+    a small network ranks them.
     """
 
     is_linear = True
@@ -49,6 +50,12 @@ class RecommenderModel(ModelOptions):
 
     user: Name = key("Categorical feature that identifies the user or the session.", "user")
     item: Name = key("Categorical feature that identifies the item.", "item")
+    guest: Name | None = key(
+        "Categorical feature with an anonymous ID, such as a cookie. Events without a user are logged under "
+        "it, and move to the user with the first record that has both. If null, such events count for no one.",
+        "anonymous_id",
+        default=None,
+    )
     repeats: bool = key(
         "Whether users come back to an item. If false, items that a user has had are not recommended.",
         True,
@@ -93,11 +100,21 @@ class RecommenderModel(ModelOptions):
 
     def state(self, layout: FeatureLayout) -> RecommenderState:
         """Return the description of the model's state tables."""
-        from trilith.model.recommender.tables import RecommenderState
+        from trilith.model.features.attributes import attribute_key_of
+        from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
         slots = {field.name: field.slot for field in layout.fields}
         sizes = self.neighbors, self.history
-        return RecommenderState(slots[self.user], slots[self.item], self.repeats, *sizes)
+        spans = {name: (own.start, own.stop) for name, own in layout.spans.items()}
+        attributes = tuple(
+            ItemAttribute(
+                one.name, int(attribute_key_of(one)[1]), one.has_many, spans.get(one.name)
+            )
+            for one in layout.attributes
+            if one.name in slots or one.is_vector
+        )
+        ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
+        return RecommenderState(*ids, self.repeats, *sizes, guest_slot=guest, attributes=attributes)
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

@@ -33,6 +33,13 @@ class Events(NamedTuple):
     places: I64
     counts: F64
 
+    @property
+    def latest(self) -> I64:
+        """The index of each distinct item's last example, which has its current attributes."""
+        found = np.empty(len(self.distinct), np.int64)
+        found[self.places] = np.arange(len(self.places))
+        return found
+
 
 class Pool:
     """The distinct candidates that the sources have proposed so far for r requests.
@@ -80,12 +87,16 @@ class Listed:
 
 
 class Input(NamedTuple):
-    """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative."""
+    """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative.
+
+    is_optional: Whether only some jobs have it. Its weights start at 0, so adding it changes no score at first.
+    """
 
     name: str
     floor: float
     middle: float
     scale: float
+    is_optional: bool = False
 
 
 class Support(NamedTuple):
@@ -93,21 +104,24 @@ class Support(NamedTuple):
 
     strength: float32[n], roughly the probability that the candidate is next.
     causes: The identity of the item that led to each candidate, if the reason names one.
+    likeness: How alike each candidate and the user's items are, if that does not follow from `strength`.
     """
 
     strength: F32
     causes: I64 | None = None
+    likeness: F32 | None = None
 
 
 class CandidateSource(ABC):
     """A source of candidates and of ranker inputs. List a new subclass in model.recommender.sources.SOURCES.
 
-    inputs: What the source tells the ranker about every candidate, whichever source proposed it.
+    inputs: What the source tells the ranker about every candidate, whichever source proposed it. A source
+        without inputs has nothing to do in its job, and is left out.
     reason: The reason for an item that this source supports most. {} stands for the item that led to it.
     relates_items: Whether the source finds items that are like the user's, as `similar` needs.
     """
 
-    inputs: ClassVar[tuple[Input, ...]]
+    inputs: tuple[Input, ...]
     reason: ClassVar[str]
     relates_items: ClassVar[bool] = False
 

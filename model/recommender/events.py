@@ -20,19 +20,20 @@ _SUBJECT = "model"
 
 @dataclass(frozen=True, slots=True)
 class EventWeights(LabelSpec):
-    """The weights of events. A record without a user is a catalog update, and has the weight 0.
+    """The weights of events. A record without a user or guest is a catalog update, and has the weight 0.
 
-    column, user: The columns of the item and of the user.
+    column, user, guest: The columns of the item, of the user and of the guest, if any.
     event, weights: The column with the event's type, if any, and the weight of each type.
     """
 
     user: str = ""
+    guest: str | None = None
     event: str | None = None
     weights: tuple[tuple[str, float], ...] = ()
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (self.column, self.user, *filter(None, [self.event]))
+        return (self.column, self.user, *filter(None, [self.guest, self.event]))
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
@@ -40,6 +41,8 @@ class EventWeights(LabelSpec):
             _ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
         )
         has_user: Bool = _ids(rows, self.user) != MISSING_IDENTITY
+        if self.guest is not None:
+            has_user |= _ids(rows, self.guest) != MISSING_IDENTITY
         if self.event is None:
             return has_user.astype(np.float32)
         names = pa.array([name for name, _ in self.weights], pa.string())

@@ -37,13 +37,15 @@ class Ranker:
 
     def __init__(self, inputs: Sequence[Input]) -> None:
         self._names = [one.name for one in inputs]
-        settings = np.array([one[1:] for one in inputs], np.float32)
+        self._is_optional = np.array([False, False, *(one.is_optional for one in inputs)])
+        settings = np.array([one[1:4] for one in inputs], np.float32)
         self._floors, self._middles, self._scales = settings.T[:, :, None]
 
     def dense_shape(self, seed: int) -> DenseShape:
         initial = np.zeros((2 + len(self._names), 2, _HIDDEN + 1), np.float32)
         random = np.random.default_rng(seed)
-        initial[:, 0, :_HIDDEN] = random.normal(0, 0.2, (len(initial), _HIDDEN))
+        drawn = np.flatnonzero(~self._is_optional)
+        initial[drawn, 0, :_HIDDEN] = random.normal(0, 0.2, (len(drawn), _HIDDEN))
         initial[0, 0] /= 2
         initial[:, 1] = _FIRST_SQUARES
         flat = initial.reshape(len(initial), -1)

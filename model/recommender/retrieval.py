@@ -39,7 +39,7 @@ class Retrieval:
 
     def __init__(self, state: RecommenderState) -> None:
         self.state = state
-        self.sources = [source(state) for source in SOURCES]
+        self.sources = [one for source in SOURCES if (one := source(state)).inputs]
         inputs = [one for source in self.sources for one in source.inputs]
         self.ranker = Ranker(inputs)
         self._bounds = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.recommender.attribute_source import SharedAttributes
 from trilith.model.recommender.candidates import CandidateSource, Input, Support
 from trilith.model.recommender.kernels.candidates import (
     LARGEST,
@@ -23,6 +24,7 @@ from trilith.model.recommender.tables import (
     doubles,
     entries_of,
 )
+from trilith.model.recommender.vector_source import NearVectors
 from trilith.ps.merge_rules import words_of
 from trilith.ps.messages import StateUpdate
 
@@ -214,4 +216,10 @@ class Neighbors(CandidateSource):
 
 
 # In the order in which they propose. The first is the baseline of the metrics.
-SOURCES: tuple[type[CandidateSource], ...] = (Popular, OwnItems, Neighbors)
+SOURCES: tuple[type[CandidateSource], ...] = (
+    Popular,
+    OwnItems,
+    SharedAttributes,
+    NearVectors,
+    Neighbors,
+)

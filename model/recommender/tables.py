@@ -6,6 +6,11 @@
 @items       an item's decayed counts, and one row with the counts of all items
 @best        short lists of the items with the highest scores, such as the most popular ones
 
+With model.guest, guests have rows in @users and @seen too, and there are two more tables:
+
+@guest items one row for each event of a guest, because the rows of @seen cannot be listed
+@logins      the history that a guest's latest login moved, after a tag of its batch
+
 Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
 layouts.
 """
@@ -13,7 +18,7 @@ layouts.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import TableSpec
 
 USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
+GUEST_ITEMS, LOGINS = "@guest items", "@logins"
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
 BEST_ITEMS = 128
@@ -63,6 +69,36 @@ class AddToHistory(EntryRule):
 
 
 @dataclass(frozen=True)
+class MoveHistories(AddToHistory):
+    """Also takes two kinds of entries without a count, which apply before the others of their push.
+
+    COUNT adds its first word to the number of events. REMOVE takes an entry out, unless it has changed since.
+    """
+
+    COUNT, REMOVE = 0, 1
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        words, given = rows.view(np.uint32), entries.view(np.uint32)
+        counted, removed = (given[:, 2] == kind for kind in (self.COUNT, self.REMOVE))
+        if removed.any():
+            changed, at = np.unique(places[removed], return_inverse=True)
+            own = words[changed, merges.HISTORY_HEAD :].reshape(len(changed), -1, merges.ENTRY)
+            is_kept = np.arange(own.shape[1]) < words[changed, merges.HISTORY_USED, None]
+            found, cells = np.nonzero((own[at, :, :2] == given[removed, None, :2]).all(axis=2))
+            is_kept[at[found], cells] = False
+            own[~is_kept] = 0
+            order = np.argsort(~is_kept, kind="stable")[..., None]
+            kept = np.take_along_axis(own, order, axis=1)
+            words[changed, merges.HISTORY_HEAD :] = kept.reshape(len(changed), -1)
+            words[changed, merges.HISTORY_USED] = is_kept.sum(axis=1)
+            counts = kept[:, :, 2] >> merges.COUNT_SHIFT & merges.BYTE
+            words[changed, merges.HISTORY_EVENTS] = counts.sum(axis=1)
+        np.add.at(words[:, merges.HISTORY_EVENTS], places[counted], given[counted, 0])
+        others = ~(counted | removed)
+        super().add(rows, places[others], entries[others])
+
+
+@dataclass(frozen=True)
 class AddDecayed(EntryRule):
     """Adds events to counts that decay with each of HALF_LIVES_S."""
 
@@ -85,6 +121,23 @@ class KeepBest(EntryRule):
         merges.keep_best(flat, width, places, doubles(entries).reshape(-1))
 
 
+class ItemAttribute(NamedTuple):
+    """A categorical, multi-valued or vector feature that is stored for each item.
+
+    salt: The bits by which its rows' keys differ from the items' feature IDs.
+    span: A vector's first dense input, and the end of its inputs.
+    """
+
+    name: str
+    salt: int
+    has_many: bool = False
+    span: tuple[int, int] | None = None
+
+    @property
+    def size(self) -> int:
+        return 0 if self.span is None else self.span[1] - self.span[0]
+
+
 @dataclass(frozen=True, slots=True)
 class RecommenderState:
     """The slots and sizes of a recommender's state, which determine its keys and tables.
@@ -97,6 +150,8 @@ class RecommenderState:
     repeats: bool
     neighbors: int
     history: int
+    guest_slot: int | None = None
+    attributes: tuple[ItemAttribute, ...] = ()
 
     @property
     def history_width(self) -> int:
@@ -105,8 +160,14 @@ class RecommenderState:
     def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables. Rows expire with the TTL of their user or item, given by slot."""
         users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
+        guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
+        users |= guests
+        of_guests = [state_table(LOGINS, 2 + self.history_width, Overwrite(), guests)]
+        of_guests += [] if self.repeats else [state_table(GUEST_ITEMS, 2, Overwrite(), guests)]
+        history_rule = MoveHistories() if guests else AddToHistory()
         tables = [
-            state_table(USERS, self.history_width, AddToHistory(), users),
+            state_table(USERS, self.history_width, history_rule, users),
+            *(of_guests if guests else []),
             *([] if self.repeats else [state_table(SEEN, 1, Overwrite(), users)]),
             state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
             state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
@@ -130,15 +191,25 @@ class RecommenderState:
 
     def seen_keys(self, users: U64, items: I64) -> U64:
         """Return the keys of pairs of a user's feature ID and an item's identity."""
-        mixed = users * _ODD[0]
-        mixed = (mixed ^ mixed >> np.uint64(29)) * _ODD[1] + items.astype(np.uint64) * _ODD[2]
-        mixed = (mixed ^ mixed >> np.uint64(32)) * _ODD[0]
-        identities: U64 = mixed >> np.uint64(64 - IDENTITY_BITS)
-        return identities | np.uint64(self.user_slot << IDENTITY_BITS)
+        prefix = np.uint64(self.user_slot << IDENTITY_BITS)
+        if self.guest_slot is None:
+            return pair_identities(users, items) | prefix
+        own = users & ~np.uint64(IDENTITY_MASK)
+        is_guest = own == self.guest_slot << IDENTITY_BITS
+        return pair_identities(users, items) | np.where(is_guest, own, prefix)
 
 
 _BEFORE_SALT = 0x9E37_79B9_7F4B
 _ODD = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
+
+
+def pair_identities(first: U64, second: I64) -> U64:
+    """Return 48-bit hashes of pairs of numbers."""
+    mixed = first * _ODD[0]
+    mixed = (mixed ^ mixed >> np.uint64(29)) * _ODD[1] + second.astype(np.uint64) * _ODD[2]
+    mixed = (mixed ^ mixed >> np.uint64(32)) * _ODD[0]
+    identities: U64 = mixed >> np.uint64(64 - IDENTITY_BITS)
+    return identities
 
 
 def doubles(rows: F32) -> F64:

@@ -1,0 +1,158 @@
+"""The candidate source for the categorical and multi-valued attributes of items."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.batch import FidColumn
+from trilith.model.features.attribute_lists import AttributeLists
+from trilith.model.features.attributes import Attributes
+from trilith.model.features.entries import identities, is_missing
+from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.value_lists import (
+    ALL,
+    RECENT,
+    SPANS,
+    Liked,
+    ValueSource,
+    history_weights,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.candidates import Events, Listed, Pool, Support
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.tables import ItemAttribute, RecommenderState
+    from trilith.ps.messages import StateUpdate
+
+_LATEST_ITEMS = 50
+
+
+class _Tastes(NamedTuple):
+    """The values of one attribute in the histories of some requests.
+
+    values: The distinct values, sorted. cells: For each pair, its request * len(values) + its value's index, sorted.
+    weights: Each pair's weight in each of SPANS, float32[3, pairs]. latest: Its first place in the history.
+    """
+
+    values: I64
+    cells: I64
+    weights: F32
+    latest: I64
+
+
+class SharedAttributes(ValueSource):
+    """The items that share attribute values with the user's items.
+
+    The overlap of two items is the cosine of their sets of values. The inputs average it over the history.
+    """
+
+    def __init__(self, state: RecommenderState) -> None:
+        super().__init__(state)
+        self._attributes = [one for one in state.attributes if one.span is None]
+        self.inputs = tuple(
+            Input(f"overlap with {span}\t{one.name}", 0.03, -3, 2, is_optional=True)
+            for one in self._attributes
+            for span in SPANS
+        )
+
+    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+        values = []
+        for one in self._attributes:
+            own = _known(events.batch.columns[one.name].take(events.latest))
+            values.append((one, _owners(own), identities(own.fids)))
+        return self._entries(events, values, pull)
+
+    def propose(
+        self, requests: Requests, k: int, pool: Pool, pull: Pull
+    ) -> tuple[list[_Tastes], Pull]:
+        weights = history_weights(requests, _LATEST_ITEMS)
+        owners, ages = np.nonzero(requests.items[:, :_LATEST_ITEMS] >= 0)
+        items, places = np.unique(requests.items[owners, ages], return_inverse=True)
+        tastes, liked = [], []
+        for one, stored in zip(self._attributes, self._stored(items, pull), strict=True):
+            values, numbers = np.unique(identities(stored.fids), return_inverse=True)
+            own = FidColumn(numbers.view(np.uint64), stored.offsets).take(places)
+            at = _owners(own)
+            pairs = owners[at] * len(values) + own.fids.view(np.int64)
+            cells, first, groups = np.unique(pairs, return_index=True, return_inverse=True)
+            added = weights[:, owners[at], ages[at]] / np.sqrt(own.lengths[at])
+            sums = np.array([np.bincount(groups, row, len(cells)) for row in added], np.float32)
+            tastes.append(_Tastes(values, cells, sums, ages[at[first]]))
+            liked.append(Liked(one, owners[at[first]], values[cells % len(values)], sums[RECENT]))
+        self._offer(liked, k, pool, pull)
+        return tastes, pull
+
+    def describe(
+        self, requests: Requests, listed: Listed, proposed: tuple[list[_Tastes], Pull], out: F32
+    ) -> Support:
+        tastes, pull = proposed
+        size = len(listed.items)
+        overlaps = out.reshape(len(tastes), len(SPANS), size)
+        overlaps[:] = 0
+        latest = np.full(size, min(requests.items.shape[1], _LATEST_ITEMS) - 1)
+        for own, stored, overlap in zip(
+            tastes, self._stored(listed.distinct, pull), overlaps, strict=True
+        ):
+            if not len(own.cells):
+                continue
+            numbers = _found(own.values, identities(stored.fids))
+            known = FidColumn(numbers.view(np.uint64), stored.offsets).only(numbers >= 0)
+            values = known.take(listed.places)
+            at = _owners(values)
+            pairs = listed.requests[at] * len(own.values) + values.fids.view(np.int64)
+            groups = _found(own.cells, pairs)
+            at, groups = at[groups >= 0], groups[groups >= 0]
+            lengths = np.sqrt(np.maximum(stored.lengths, 1))[listed.places]
+            for row, weights in zip(overlap, own.weights, strict=True):
+                row[:] = np.bincount(at, weights[groups], size) / lengths
+            np.minimum.at(latest, at, own.latest[groups])
+        means = overlaps.mean(axis=0)
+        causes = requests.items[listed.requests, latest]
+        return self._support(listed, means[RECENT], means[ALL], causes)
+
+    def _stored(self, items: I64, pull: Pull) -> list[FidColumn]:
+        """Return the distinct stored values of some items, for each attribute."""
+        return [self._values(one, items, pull) for one in self._attributes]
+
+    def _values(self, attribute: ItemAttribute, items: I64, pull: Pull) -> FidColumn:
+        table = AttributeLists.table if attribute.has_many else Attributes.table
+        rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
+        if attribute.has_many:
+            words = rows.view(np.uint32)
+            most = int(words[:, 1].max(initial=0))
+            halves = words[:, 2 : 2 + 2 * most].astype(np.uint64)
+            values = halves[:, 1::2] << np.uint64(24) | halves[:, ::2]
+            column = FidColumn(values.ravel(), most * np.arange(len(rows) + 1))
+            return _known(column.only((np.arange(most) < words[:, 1:2]).ravel()))
+        ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
+        return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).only(ticks > 0)
+
+
+def _known(column: FidColumn) -> FidColumn:
+    """Return a column as lists without missing or repeated values."""
+    if column.offsets is None:
+        column = FidColumn(column.fids, np.arange(len(column.fids) + 1))
+        return column.only(~is_missing(column.fids))
+    owners = _owners(column)
+    fids = column.fids[np.lexsort((column.fids, owners))]
+    is_kept = ~is_missing(fids)
+    is_kept[1:] &= (fids[1:] != fids[:-1]) | (owners[1:] != owners[:-1])
+    return FidColumn(fids, column.offsets).only(is_kept)
+
+
+def _owners(column: FidColumn) -> I64:
+    """Return the example of each of a column's values."""
+    lengths = column.lengths
+    return np.repeat(np.arange(len(lengths)), lengths)
+
+
+def _found(ascending: I64, wanted: I64) -> I64:
+    """Return the index of each wanted number in a sorted array that is not empty, or -1."""
+    at = np.minimum(np.searchsorted(ascending, wanted), len(ascending) - 1)
+    return np.where(ascending[at] == wanted, at, -1)

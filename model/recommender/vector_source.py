@@ -1,0 +1,140 @@
+"""The candidate source for the vector and text attributes of items.
+
+Workers have no catalog to search, so a vector is hashed to a few buckets, which have lists as attribute values do.
+The ranker thus trains on new items that were found by their vectors. A server adds the results of a full search.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.vector import StoredVectors
+from trilith.model.recommender.candidates import Input
+from trilith.model.recommender.tables import pair_identities
+from trilith.model.recommender.value_lists import (
+    ALL,
+    RECENT,
+    SPANS,
+    Liked,
+    ValueSource,
+    history_weights,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.candidates import Events, Listed, Pool, Support
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.tables import ItemAttribute, RecommenderState
+    from trilith.ps.messages import StateUpdate
+
+_LATEST_ITEMS = 20
+# Each hash takes the nearest of this many random directions and their opposites (cross-polytope hashing).
+_HASHES, _DIRECTIONS = 3, 32
+
+
+class NearVectors(ValueSource):
+    """The items whose vectors are near those of the user's items. The inputs are 1 minus a cosine similarity."""
+
+    def __init__(self, state: RecommenderState) -> None:
+        super().__init__(state)
+        self.attributes = [one for one in state.attributes if one.span is not None]
+        self._directions = [_directions(one.size) for one in self.attributes]
+        self.inputs = tuple(
+            Input(f"distance from {span}\t{one.name}", 0.05, -0.5, 1, is_optional=True)
+            for one in self.attributes
+            for span in (*SPANS, "the nearest item")
+        )
+
+    def vectors(self, items: I64, pull: Pull) -> list[F32]:
+        """Return the stored vectors of items with length 1, for each attribute. A missing vector is zero."""
+        return [self._stored(one, items, pull) for one in self.attributes]
+
+    def query(self, requests: Requests, pull: Pull) -> F32:
+        """Return the direction of the first request's recent items, with the attributes side by side."""
+        weights = history_weights(requests, _LATEST_ITEMS)[RECENT, 0]
+        vectors = self.vectors(np.maximum(requests.items[0, :_LATEST_ITEMS], 0), pull)
+        found: F32 = weights @ np.hstack(vectors)
+        return found
+
+    def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
+        values = []
+        for one, directions in zip(self.attributes, self._directions, strict=True):
+            vectors = events.batch.dense[events.latest, slice(*one.span or ())]
+            own = np.flatnonzero(vectors.any(axis=1))
+            values.append((one, own.repeat(_HASHES), _buckets(vectors[own], directions).ravel()))
+        return self._entries(events, values, pull)
+
+    def propose(
+        self, requests: Requests, k: int, pool: Pool, pull: Pull
+    ) -> tuple[list[F32], I64, Pull]:
+        latest = requests.items[:, :_LATEST_ITEMS]
+        items, places = np.unique(latest, return_inverse=True)
+        places, recent = (
+            places.reshape(latest.shape),
+            history_weights(requests, _LATEST_ITEMS)[RECENT],
+        )
+        stored, liked, count = (
+            self.vectors(np.maximum(items, 0), pull),
+            [],
+            2 * _DIRECTIONS * _HASHES,
+        )
+        for one, vectors, directions in zip(self.attributes, stored, self._directions, strict=True):
+            vectors[items < 0] = 0
+            cells = (
+                _buckets(vectors, directions)[places]
+                + count * np.arange(len(places))[:, None, None]
+            )
+            weights = (recent * vectors.any(axis=1)[places]).repeat(_HASHES)
+            sums = np.bincount(cells.ravel(), weights).astype(np.float32)
+            used = np.flatnonzero(sums)
+            liked.append(Liked(one, used // count, used % count, sums[used]))
+        self._offer(liked, k, pool, pull)
+        return stored, places, pull
+
+    def describe(
+        self, requests: Requests, listed: Listed, proposed: tuple[list[F32], I64, Pull], out: F32
+    ) -> Support:
+        of_histories, places, pull = proposed
+        weights, size = history_weights(requests, _LATEST_ITEMS), len(listed.items)
+        cosines = out.reshape(len(of_histories), len(SPANS) + 1, size)
+        totals = np.zeros((size, places.shape[1]), np.float32)
+        for history, vectors, found in zip(
+            of_histories, self.vectors(listed.distinct, pull), cosines, strict=True
+        ):
+            for at, own in enumerate(map(slice, listed.offsets, listed.offsets[1:])):
+                products = vectors[listed.places[own]] @ history[places[at]].T
+                found[:-1, own] = weights[:, at] @ products.T
+                found[-1, own] = products.max(axis=1, initial=0)
+                totals[own] += products
+        # Unrelated texts still have positive cosines, which the power removes.
+        means = np.maximum(cosines.mean(axis=0), 0) ** 4
+        np.maximum(1 - out, 0, out=out)
+        causes = requests.items[listed.requests, totals.argmax(axis=1)]
+        return self._support(listed, means[-1], means[ALL], causes)
+
+    def _stored(self, attribute: ItemAttribute, items: I64, pull: Pull) -> F32:
+        table = StoredVectors.table
+        rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
+        vectors = rows[:, 1 : 1 + attribute.size]
+        lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
+        found: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
+        return found
+
+
+def _directions(size: int) -> F32:
+    """Return random directions that are the same in every process and version, as float32[size, any]."""
+    rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
+    found = pair_identities(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
+    return np.asarray(found / np.linalg.norm(found, axis=0), np.float32)
+
+
+def _buckets(vectors: F32, directions: F32) -> I64:
+    """Return each vector's bucket for each hash, as int64[n, _HASHES]. No two hashes share a bucket."""
+    products = (vectors @ directions).reshape(len(vectors), _HASHES, _DIRECTIONS)
+    nearest: I64 = np.concatenate([products, -products], axis=2).argmax(axis=2)
+    return nearest + 2 * _DIRECTIONS * np.arange(_HASHES)
