@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 # A request costs as much as counting ten events. The share of events that become requests is 1 for this many
 # events, and then falls in inverse proportion, down to the first _LEAST_REQUESTS events of each batch.
-_ALL_EVENTS, _LEAST_REQUESTS = 15_000, 16
+_ALL_EVENTS, _LEAST_REQUESTS = 8_000, 16
 # Concurrent changes of the ranker add up to this many steps, and are averaged beyond that.
 _ADDED_STEPS = 16
 

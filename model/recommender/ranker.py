@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 RANKER = "ranker"
 # The requests of one optimizer step.
 STEP_REQUESTS = 8
-_HIDDEN = 32
+_HIDDEN = 64
 _LEARNING_RATE, _FIRST_SQUARES = np.float32(0.1), 0.1
 # Old gradients fade, so that the ranker keeps adapting.
 _KEPT = np.float32(0.9999)

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from trilith.model.recommender.tables import RecommenderState
 
 _HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
+# The floor, middle and scale of an input that is a share of a list.
+_SHARE = (3e-4, -9, 2.5)
 # The pause before a user's first event.
 _LONG_S = 1e8
 
@@ -148,16 +150,19 @@ class Neighbors(CandidateSource):
 
     inputs = (
         *(
-            Input(f"{side} {which}", 3e-4, -9, 2.5)
+            Input(f"{side} {which}", *scaling)
             for side in ("after", "before")
-            for which in ("the last item", "recent items", "all items")
+            for which, scaling in (
+                *((name, _SHARE) for name in ("last", "recent", "all", "second last")),
+                ("roots", (0.01, -3, 1.5)),
+            )
         ),
         Input("lists", 1, 1, 1),
         Input("evidence of the last item", 1, 4, 3),
     )
     reason = "after {}"
     relates_items = True
-    _LATEST_ITEMS, _LIMIT = 20, 200
+    _LATEST_ITEMS, _LIMIT = 20, 128
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)

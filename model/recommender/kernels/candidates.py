@@ -6,6 +6,8 @@ cell of `numbers` the candidate's number, or -1 if the item is excluded.
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 
 from trilith.base.arrays import F32, I32, I64, U32, Int
@@ -19,10 +21,11 @@ from trilith.model.recommender.kernels.merges import (
 )
 from trilith.ps.kernels.intrinsics import load, store
 
-# The sums of an item's shares in the "after" lists and then in the "before" lists: for each, the newest item's
-# list, the lists of recent items, and all lists. Then its number of lists, and its largest weighted share.
-SUMS = 8
-VOTES, LARGEST = 6, 7
+# The sums of an item's shares in the "after" lists and then in the "before" lists. Each has the list of the newest
+# item, the lists of recent items, all lists, the list of the second newest item, and the square roots of the recent
+# shares, which favor items that many lists agree on. Then come its number of lists and its largest weighted share.
+_EACH_SIDE = 5
+VOTES, LARGEST, SUMS = 10, 11, 12
 _RECENT, _LASTING = np.float32(0.7), np.float32(0.97)
 _ZERO, _ONE = np.float32(0), np.float32(1)
 
@@ -94,8 +97,8 @@ def _kth_largest(values: F32, count: Int, k: Int) -> np.float32:
 
 @inlined
 def _relatedness(sums: F32, at: Int) -> np.float32:
-    after = load(sums, at + 1) + load(sums, at + 2)
-    return np.float32(after + np.float32(0.5) * (load(sums, at + 4) + load(sums, at + 5)))
+    after, before = load(sums, at + 1) + load(sums, at + 2), at + _EACH_SIDE
+    return np.float32(after + np.float32(0.5) * (load(sums, before + 1) + load(sums, before + 2)))
 
 
 @kernel
@@ -155,10 +158,12 @@ def add_neighbor_candidates(
                             store(sums, n * SUMS + column, _ZERO)
                         n += 1
                     rank = np.int64(load(ranks, cell))
-                    at, share = rank * SUMS + 3 * side, load(floats, own + j) * scale
+                    at, share = rank * SUMS + _EACH_SIDE * side, load(floats, own + j) * scale
                     store(sums, at, load(sums, at) + share * newest)
                     store(sums, at + 1, load(sums, at + 1) + share * recent)
                     store(sums, at + 2, load(sums, at + 2) + share * lasting)
+                    store(sums, at + 3, load(sums, at + 3) + (share if k == 1 else _ZERO))
+                    store(sums, at + 4, load(sums, at + 4) + np.float32(math.sqrt(share * recent)))
                     at = rank * SUMS
                     store(sums, at + VOTES, load(sums, at + VOTES) + _ONE)
                     if share * lasting > load(sums, at + LARGEST):

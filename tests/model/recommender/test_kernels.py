@@ -163,17 +163,16 @@ def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
 
     sums = Neighbors(STATE).propose(requests, 1, pool, pull)[0].reshape(3, 7, -1)
     for r, history in enumerate(histories):
-        expected = defaultdict(lambda: np.zeros(7))
+        expected = defaultdict(lambda: np.zeros(11))
         for k, item in enumerate(history[:20]):
             for side in (0, 1):
                 for other, share in shares_in(lists[2 * item + side]).items():
-                    expected[other][3 * side :][:3] += share * np.array(
-                        [k == 0, 0.7**k, 0.97**k / 4]
-                    )
-                    expected[other][6] += 1
+                    shares = share * np.array([k == 0, 0.7**k, 0.97**k / 4, k == 1])
+                    expected[other][5 * side :][:5] += [*shares, math.sqrt(shares[1])]
+                    expected[other][10] += 1
         new = [one for one in expected if one not in (7, *history[:2])]
-        new.sort(key=lambda one: -expected[one] @ [0, 1, 1, 0, 0.5, 0.5, 0])
+        new.sort(key=lambda one: -expected[one] @ [0, 1, 1, 0, 0, 0, 0.5, 0.5, 0, 0, 0])
         found = pool.items[r, : pool.counts[r]].tolist()
         assert sorted(found[before[r] :]) == sorted(new[:6])
         for at, item in enumerate(found):
-            np.testing.assert_allclose(sums[r, at, :7], expected[item], rtol=1e-4)
+            np.testing.assert_allclose(sums[r, at, :11], expected[item], rtol=1e-4)

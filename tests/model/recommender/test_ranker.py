@@ -20,7 +20,7 @@ def test_a_step_follows_the_gradient_of_the_softmax_loss():
     def loss(parameters):
         return -np.log(softmax(RANKER.scores(parameters, x), offsets)[[2, 8]]) @ [1, 3]
 
-    gradient = np.zeros((4, 33))
+    gradient = np.zeros((4, 65))
     for at in np.ndindex(gradient.shape):
         moved = before.copy()
         moved[at] += 1e-6
@@ -28,8 +28,8 @@ def test_a_step_follows_the_gradient_of_the_softmax_loss():
     after = before.astype(np.float32)
     scores = RANKER.train(after, x, offsets, targets, weights)
     np.testing.assert_allclose(scores, RANKER.scores(before, x), atol=1e-6)
-    expected = before[:, :33] - 0.1 * gradient / np.sqrt(0.1 + gradient**2)
-    np.testing.assert_allclose(after[:, :33], expected, atol=1e-5)
+    expected = before[:, :65] - 0.1 * gradient / np.sqrt(0.1 + gradient**2)
+    np.testing.assert_allclose(after[:, :65], expected, atol=1e-5)
 
 
 def test_the_ranker_learns_a_choice_that_no_linear_model_can():
