@@ -45,9 +45,12 @@ class RetrievalLog(ABC):
     key_features: The features whose IDs are the table's keys, and whose TTL its rows have.
     """
 
-    table: str
     rule: EntryRule
     item: FidFeature
+
+    @property
+    @abstractmethod
+    def table(self) -> str: ...
 
     @property
     @abstractmethod
@@ -69,7 +72,12 @@ class HadItems(RetrievalLog):
     item: FidFeature
     histories: tuple[History, ...]
 
-    table, rule = HAD, AddToHistory()
+    rule = AddToHistory()
+
+    @property
+    def table(self) -> str:
+        # The name has the length, so that a job with another length starts a new table and needs no reset.
+        return f"{HAD}-{max(one.last for one in self.histories)}"
 
     @classmethod
     def of(cls, spec: FeatureSpec) -> HadItems | None:
@@ -119,7 +127,11 @@ class DrawnShares(RetrievalLog):
     per_record: int
     pool: int
 
-    table, rule = DRAWN, AddDecayed()
+    rule = AddDecayed()
+
+    @property
+    def table(self) -> str:
+        return DRAWN
 
     @classmethod
     def of(cls, spec: FeatureSpec) -> DrawnShares | None:

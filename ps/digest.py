@@ -12,7 +12,7 @@ from trilith.ps.state.legacy import unordered_width
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
 
-# State tables that only top-k retrieval reads (model.retrieval_logs). They are no part of the model.
+# The prefixes of the state tables that only top-k retrieval reads (model.retrieval_logs). They are no part of the model.
 HAD, DRAWN = "@had", "@drawn"
 
 
@@ -24,7 +24,7 @@ def digest_of(base: Block) -> str:
     """
     digest = xxhash.xxh3_128()
     for name, rows in sorted(base.tables.items()):
-        if name not in (HAD, DRAWN):
+        if not name.startswith((HAD, DRAWN)):
             _digest_rows(digest, name, rows)
         if name in base.filters:
             _digest_filter(digest, base.filters[name])
