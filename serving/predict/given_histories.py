@@ -32,6 +32,12 @@ def user_histories(spec: FeatureSpec) -> list[History]:
     return [one for one in histories if one.of == item and one.by not in of_item]
 
 
+def guest_fids(spec: FeatureSpec, guest: str) -> U64:
+    """Return a guest's feature ID as a user (uint64[1]). The features must include a user's history."""
+    [user] = (one for one in spec.with_fids if one.name == user_histories(spec)[0].by)
+    return _fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
+
+
 def given_items(spec: FeatureSpec, history: History, query: Query) -> U64:
     """Return the feature IDs of the items that a query brings for a history, latest first."""
     fids = [np.empty(0, np.uint64)]
@@ -50,8 +56,7 @@ def with_given_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pu
     for histories in (one for one in spec.enrichers if isinstance(one, Histories)):
         for one in histories.features:
             if query.guest and one.by == user_histories(spec)[0].by:
-                [user] = (each for each in spec.with_fids if each.name == one.by)
-                guest = _fids(spec, slot_prefix(user.name, user.slot), pa.array([query.guest]))
+                guest = guest_fids(spec, query.guest)
                 merged = histories.merged(one, np.append(columns[one.by].fids[:1], guest), pull)
                 columns[one.name] = merged.take(np.zeros(batch.size, np.int64))
             if len(given := given_items(spec, one, query)):

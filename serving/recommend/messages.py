@@ -74,7 +74,7 @@ def recommend_request(
     guest: FeatureValue = None,
 ) -> pb.RecommendRequest:
     """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
-    if not isinstance(k, int | np.integer) or not 1 <= k < 1 << 32:
+    if not hasattr(k, "__index__") or not 1 <= k < 1 << 32:
         raise BadRequestError(f"k is {k!r}; it must be an integer of at least 1 and fit in 32 bits")
     for name, given in (("context", context), ("where", where)):
         if given is not None and not hasattr(given, "items"):

@@ -13,13 +13,14 @@ import pyarrow as pa
 from trilith.model.assemble import select
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
-from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.fids import slot_prefix
 from trilith.model.platt import log_odds
 from trilith.model.retrieval_logs import HadItems
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.given_histories import (
     given_items,
+    guest_fids,
     user_histories,
     with_given_histories,
 )
@@ -147,13 +148,13 @@ class Recommender:
             batches.append(self._predictor.batch_of(stored))
         if context.guest:
             user = user_histories(spec)[0].by
-            nobody = FidColumn(np.array([missing_fid(np.uint64(0))], np.uint64))
-            alone = replace(batch, columns={**batch.columns, user: nobody})
+            columns = {**batch.columns, user: FidColumn(guest_fids(spec, context.guest))}
+            alone = replace(batch, columns=columns)
             guest = replace(stored, guest=context.guest)
             batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
         found += [each.columns[one.name].fids for each in batches for one in own]
         if self._had is not None:
-            found.append(self._had.of_user(batch, 0, self._predictor.pull))
+            found += [self._had.of_user(each, 0, self._predictor.pull) for each in batches]
         return np.unique(np.concatenate(found))
 
     def _similar(

@@ -78,5 +78,5 @@ def personal_reasons(
 
 
 def _unit(embeddings: F32) -> F32:
-    lengths: F32 = np.linalg.norm(embeddings, axis=1, keepdims=True)
-    return embeddings / np.maximum(lengths, _TINY)
+    lengths = np.linalg.norm(embeddings, axis=1, keepdims=True)
+    return np.asarray(embeddings / np.maximum(lengths, _TINY), np.float32)

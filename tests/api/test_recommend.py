@@ -109,6 +109,13 @@ def test_a_guests_history_is_merged_at_login(model):
     assert not left_out(model.recommend("ada", ITEMS, guest="anon", include_had=True))
 
 
+def test_a_guests_repeats_do_not_bring_back_earlier_items(model):
+    own = pickle.loads(pickle.dumps(model))  # noqa: S301
+    event = {"user": "anon", "item": 9, "click": 1}
+    own.partial_fit([{**event, "ts": BEGIN_S + 12_100 + at} for at in range(3)])
+    assert left_out(own.recommend("ada", ITEMS, guest="anon")) == {1, 3, 5, 7, 9}
+
+
 def test_histories_are_merged_in_the_order_of_time_and_can_be_given_by_name():
     model = trained("fm")
     merged = model.recommend("ada", ITEMS, guest="anon", include_had=True)
