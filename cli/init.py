@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,9 +13,10 @@ import typer
 from trilith.cli.exit_codes import exit_codes
 
 if TYPE_CHECKING:
-    from trilith.tools.init.draft import Draft
+    from trilith.tools.init.drafter import Draft
 
 _GUESSES, _FORMAT = "Override a guess", "Override the file format"
+_RECOMMENDER = "Override a guess for a recommender"
 
 
 def _option(name: str, metavar: str, text: str, panel: str | None = _GUESSES) -> Any:
@@ -72,9 +74,40 @@ def init(
         list[str] | None,
         _option("--kind", "COLUMN=KIND", "categorical, numeric, multi_valued or text. Repeatable."),
     ] = None,
-    model: Annotated[str | None, _option("--model", "KIND", "logistic, fm, deepfm or dcn.")] = None,
+    model: Annotated[
+        str | None, _option("--model", "KIND", "logistic, fm, deepfm, dcn or recommender.")
+    ] = None,
     item: Annotated[
-        str | None, _option("--item", "COLUMN", "With --online, the ID that feedback refers to.")
+        str | None,
+        _option(
+            "--item",
+            "COLUMN",
+            "The item to recommend, or with --online, the ID that feedback refers to.",
+        ),
+    ] = None,
+    user: Annotated[
+        str | None, _option("--user", "COLUMN", "The ID of the user or the session.", _RECOMMENDER)
+    ] = None,
+    event: Annotated[
+        str | None, _option("--event", "COLUMN", "The type of each event, or none.", _RECOMMENDER)
+    ] = None,
+    weight: Annotated[
+        list[str] | None,
+        _option(
+            "--weight",
+            "TYPE=NUMBER",
+            "The weight of a type of event; 0 ignores it. Repeatable.",
+            _RECOMMENDER,
+        ),
+    ] = None,
+    repeats: Annotated[
+        bool | None,
+        typer.Option(
+            "--repeats/--no-repeats",
+            help="Whether to recommend items that a user has had.",
+            show_default=False,
+            rich_help_panel=_RECOMMENDER,
+        ),
     ] = None,
     file_format: Annotated[
         str | None, _option("--format", "FORMAT", "csv, tsv, jsonl, parquet or arrow.", _FORMAT)
@@ -102,10 +135,13 @@ def init(
 
     The command infers the format, label, event time, features and model from a sample, and reports each guess.
     It leaves out columns that leak the label, as well as constants and row IDs.
+    A log without a label, such as purchases, gets a recommender.
 
     \b
     Examples:
       trilith init clicks.csv --label clicked && trilith train job.yaml
+      trilith init purchases.csv --online && trilith serve job.yaml
+      trilith init ratings.dat --model recommender
       trilith init ratings.dat --label rating --positive-if '>= 5' -o ratings.yaml
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
       trilith init clicks.csv --label clicked --online && trilith serve job.yaml
@@ -117,7 +153,8 @@ def init(
     from trilith.job.open_source import NoSource
     from trilith.job.planner import resolve
     from trilith.tools.init import job_text
-    from trilith.tools.init.draft import Options, draft_job
+    from trilith.tools.init.draft import draft_job
+    from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.sample import FormatOptions
 
@@ -141,6 +178,10 @@ def init(
         kinds={one.rpartition("=")[0]: one.rpartition("=")[2] for one in kind or ()},
         model=model,
         item=item,
+        user=user,
+        event=event,
+        weights=dict(map(_weight, weight or ())),
+        repeats=repeats,
     )
     with exit_codes(printable_url(data), as_json=as_json):
         if output.exists() and not force:
@@ -170,6 +211,16 @@ def init(
         _show(draft, output, notes, command)
 
 
+def _weight(given: str) -> tuple[str, float]:
+    name, _, number = given.rpartition("=")
+    with suppress(ValueError):
+        if name and 0 <= (weight := float(number)) <= 100:
+            return name, int(weight) if weight.is_integer() else weight
+    raise typer.BadParameter(
+        "write TYPE=NUMBER with a number from 0 to 100, such as purchase=5", param_hint="--weight"
+    )
+
+
 def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     from rich.text import Text
 
@@ -193,11 +244,19 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
         "data",
         f"{settings(draft.sample.source)}; read {read} {len(draft.sample.records):,} records",
     )
-    label = draft.label.section or {}
-    rule = f" {label['positive_if']}" if "positive_if" in label else ""
-    line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
-    column = f"{sections['event_time']['column']}: " if "event_time" in sections else ""
-    line("time", column + reasons.get("event_time", "the time of each request"))
+    if draft.label is not None:
+        label = draft.label.section or {}
+        rule = f" {label['positive_if']}" if "positive_if" in label else ""
+        line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
+    time = sections.get("event_time", {})
+    column = f"{time['column']}: " if "column" in time else ""
+    line(
+        "time",
+        column
+        + reasons.get(
+            "event_time", "the time of each request" if draft.label else "when each event arrives"
+        ),
+    )
     runs = list(feature_runs(draft.features))
     width = max(len(entry["name"]) for entry, _ in runs)
     for at, (entry, reason) in enumerate(runs):
@@ -205,9 +264,13 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     for at, text in enumerate(left_out_lines(draft)):
         line("" if at else "left out", text)
     line("model", f"{sections['model']['kind']}: {reasons['model']}")
+    for key in ("repeats", "weights"):
+        if key in sections["model"]:
+            line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
     if "join" in sections:
         line("feedback", reasons["join"])
-        line("", feedback_example(draft))
+    if "events" in sections:
+        line("" if "join" in sections else "events", feedback_example(draft))
     for note in notes:
         line("note", note)
     screen.print(f"\nWrote {output}. Next: {command}", soft_wrap=True)

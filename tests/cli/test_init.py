@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import shutil
+import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -158,3 +160,24 @@ def test_a_closed_loop_trains_on_feedback(job):
             scores(f"r{at}", at_us)
             send_feedback(f"r{at}", at_us + 1_000_000)
         until(lambda: np.subtract(*scores("check", at_us)) > 0.2, "the model prefers new-a")
+
+
+def test_a_recommender_trains_on_its_log_and_then_on_events():
+    runpy.run_path("examples/purchases.py", run_name="__main__")
+    lines = Path("purchases.csv").read_text().splitlines()[:2_001]
+    Path("purchases.csv").write_text("\n".join(lines))
+    report = json.loads(run("init", "purchases.csv", "--online", "--json").stdout)
+    assert report["job"]["model"]["kind"] == "recommender"
+    ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
+    plan = resolve(load_job("job.yaml", changes=dict.fromkeys(ports, "127.0.0.1:0")), follow=True)
+    with serving(plan) as running:
+        web = Web(running.fleet.replica_processes[0].http_url)
+        # The shell fills in the time of the job file's example.
+        body = Path("job.yaml").read_text().splitlines()[1].partition(" -d ")[2]
+        event = json.loads(subprocess.check_output(["sh", "-c", f"echo {body}"]))
+        assert web.ask("/v1/events/interactions", event | {"product": "tent"}).body["records"] == 1
+
+        def reasons():
+            return web.ask("/v1/recommend", {"context": {"customer": "USER"}}).body.get("reasons")
+
+        until(lambda: "after tent" in (reasons() or ()), "the event is in the user's history")

@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.intercept import intercept_for
 from trilith.model.missing import USUAL
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, find_column, vocabulary
-from trilith.tools.init.errors import InitError
-from trilith.tools.init.event_time import (
-    DAY_US,
-    check_unambiguous,
-    choose_event_time,
-    needs_sorting,
-    times_in,
-)
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, vocabulary
+from trilith.tools.init.drafter import Draft, Drafter, LeftOut, Options
+from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
 from trilith.tools.init.features import (
-    KINDS,
     Feature,
     clock_features,
     infer_feature,
@@ -29,7 +21,8 @@ from trilith.tools.init.features import (
 )
 from trilith.tools.init.label import infer_label, label_column
 from trilith.tools.init.leaks import leak_of, strength
-from trilith.tools.init.sample import FormatOptions, sample_of
+from trilith.tools.init.recommender import RecommenderDrafter
+from trilith.tools.init.sample import sample_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -44,60 +37,10 @@ _ENOUGH_FOR_LAYERS = 5_000
 _ENOUGH_OF_A_CLASS = 100
 
 
-@dataclass(frozen=True, slots=True)
-class Options:
-    """The user's choices, named as the options of `trilith init`. None means that the choice is inferred.
-
-    time: The event time column, or "none".
-    kinds: Feature kinds by column. These columns are kept, like those in `keep`.
-    """
-
-    source: FormatOptions = field(default_factory=FormatOptions)
-    label: str | None = None
-    positive_if: str | None = None
-    loss: str | None = None
-    time: str | None = None
-    time_format: str | None = None
-    keep: Sequence[str] = ()
-    drop: Sequence[str] = ()
-    kinds: Mapping[str, str] = field(default_factory=dict)
-    model: str | None = None
-    item: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class LeftOut:
-    """A column that is not a feature, and the reason."""
-
-    column: str
-    reason: str
-    is_leak: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Draft:
-    """An inferred job, without its name and paths.
-
-    sections: Top-level sections of the job file. reasons: The reason for each section, by its key.
-    newest_us: The latest sampled event time, or None if the events have no dates.
-    item: The column that identifies a candidate, if known.
-    """
-
-    sample: Sample
-    sections: dict[str, Any]
-    reasons: dict[str, str]
-    features: Sequence[Feature]
-    left_out: Sequence[LeftOut]
-    label: Label
-    newest_us: int | None
-    item: str | None
-    notes: Sequence[str]
-
-
 def draft_job(path: str, options: Options) -> Draft:
     """Profile a file, folder, pattern or table, and draft a job that trains on it.
 
-    Raises InitError if the user must decide something, or SourceError if the data is unreadable.
+    Data without a label gets a recommender. Raises InitError if the user must decide something, or SourceError if the data is unreadable.
     """
     sample = sample_of(path, options.source)
     records = sample.records
@@ -109,82 +52,38 @@ def draft_job(path: str, options: Options) -> Draft:
         if name not in parents or not pt.is_nested(records[name].type)  # members replace an object
     }
     are_named = sample.source.get("header", True) or options.source.columns is not None
-    chosen = label_column(columns, options.label, are_named=are_named)
-    others = [one for one in columns.values() if one is not chosen]
-    label = infer_label(chosen, others, options.positive_if, options.loss)
-    return _Drafter(sample, columns, label, options).draft()
+    if options.wants_recommender:
+        return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
+    try:
+        chosen = label_column(columns, options.label, are_named=are_named)
+        others = [one for one in columns.values() if one is not chosen]
+        label = infer_label(chosen, others, options.positive_if, options.loss)
+    except NoLabelError as error:
+        if options.wants_label:
+            raise
+        try:
+            return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
+        except NoIdsError:
+            raise NoLabelError(
+                f"{error}. For a log of positive events, such as purchases, give --user and --item"
+            ) from None
+    return _LabelDrafter(sample, columns, label, options).draft()
 
 
-class _Drafter:
+class _LabelDrafter(Drafter):
     def __init__(
         self, sample: Sample, columns: Mapping[str, Profile], label: Label, options: Options
     ) -> None:
-        self._sample, self._columns, self._label, self._options = sample, columns, label, options
-        self._sections: dict[str, Any] = {"source": dict(sample.source)}
-        self._reasons: dict[str, str] = {}
-        self._train: dict[str, Any] = {}
-        self._notes = list(sample.notes)
-        self._left_out: list[LeftOut] = []
-        others = (one for one in columns.values() if one is not label.column)
-        self._times = {one.name: found for one in others if (found := times_in(one))}
+        super().__init__(sample, columns, options)
+        self._label = label
+        self._times.pop(label.column.name, None)
 
     def draft(self) -> Draft:
         time = self._event_time()
         self._add_label(is_timed=time is not None)
         features = self._features(time)
-        newest_us = int(time.valid.max()) if time is not None and time.is_calendar else None
-        self._add_model(features, is_timed=newest_us is not None)
-        if self._train:
-            self._sections["train"] = self._train
-        return Draft(
-            self._sample,
-            self._sections,
-            self._reasons,
-            features,
-            self._left_out,
-            self._label,
-            newest_us,
-            self._item(features),
-            self._notes,
-        )
-
-    def _event_time(self) -> Times | None:
-        name, form = self._options.time, self._options.time_format
-        time = choose_event_time(list(self._times.values()))
-        if name == "none" and name not in self._columns:
-            time = None
-        elif name is not None or form is not None:
-            if name is None and time is None:
-                raise InitError("--time-format needs a time column; give --time")
-            column = find_column(
-                self._columns, name or (time.column.name if time else ""), "--time"
-            )
-            time = times_in(column, is_certain=True, given=form)
-            if time is None:
-                raise InitError(
-                    f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
-                    "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
-                )
-        if time is None:
-            self._reasons["event_time"] = "none; records are read in file order"
-            return None
-        check_unambiguous(time)
-        self._sections["event_time"] = time.section
-        first, last = (
-            np.datetime64(int(one), "us") for one in (time.valid.min(), time.valid.max())
-        )
-        reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
-        if not time.is_calendar:
-            reason = "not dates, so read as time since the start"
-        if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):
-            self._sections["source"]["order_by"] = time.column.name
-            reason += "; unsorted, so order_by sorts it in memory"
-        self._reasons["event_time"] = reason
-        if time.span_us > 14 * DAY_US:
-            days = next((one for one in (1, 7) if time.span_us < 200 * one * DAY_US), 30)
-            self._train["metrics"] = {"window": f"{days}d"}
-        self._tolerate(1 - len(time.valid) / len(time.us), "event time")
-        return time
+        self._add_model(features, is_timed=time is not None and time.is_calendar)
+        return self._drafted(time, features, self._label, self._item(features))
 
     def _add_label(self, *, is_timed: bool) -> None:
         label = self._label
@@ -215,16 +114,9 @@ class _Drafter:
                 f"few records have the rarer label ({rarer}), so the model may not beat the base rate"
             )
 
-    def _tolerate(self, share: float, what: str) -> None:
-        if share > 0.01:
-            self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
-            self._train["max_unusable"] = None
-
     def _features(self, time: Times | None) -> list[Feature]:
         options, label = self._options, self._label
-        kinds = {self._named(name, "--kind"): kind for name, kind in options.kinds.items()}
-        if unknown := set(kinds.values()) - set(KINDS):
-            raise InitError(f"--kind: unknown kind {min(unknown)}; use one of {', '.join(KINDS)}")
+        kinds = self._given_kinds()
         kept = {*kinds, *(self._named(name, "--keep") for name in options.keep)}
         if options.item is not None and not label.explode:
             kept.add(self._named(options.item, "--item"))
@@ -264,9 +156,6 @@ class _Drafter:
         if intercept := intercept_for([one.entry for one in features]):
             features.append(Feature(intercept, "a constant ID, which per-example training needs"))
         return features
-
-    def _named(self, name: str, option: str) -> str:
-        return find_column(self._columns, name, option).name
 
     def _why_not(self, column: Profile, time: Times | None) -> LeftOut | None:
         name, times = column.name, self._times.get(column.name)

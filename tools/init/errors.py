@@ -12,8 +12,6 @@ class InitError(SpecError):
 class NoLabelError(InitError):
     """No column looks like a label, as in a log that has only positive events."""
 
-    def __str__(self) -> str:
-        return (
-            f"{super().__str__()}. A log of only positive events, such as clicks, needs sampled "
-            "negatives, which this command does not set up: see `trilith job reference negatives`"
-        )
+
+class NoIdsError(InitError):
+    """No column looks like the user or the item of a recommender."""

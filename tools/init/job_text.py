@@ -15,15 +15,16 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.redaction import printable_url
 from trilith.job.document import without_variables
 from trilith.serving.server.impressions import ITEM, RESERVED
-from trilith.tools.init.draft import LeftOut
+from trilith.tools.init.drafter import LeftOut
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.label import LABELS, is_outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.tools.init.draft import Draft
+    from trilith.tools.init.drafter import Draft
     from trilith.tools.init.features import Feature
+    from trilith.tools.init.label import Label
 
 _PLAIN = re.compile(r"[A-Za-z_/][\w./-]*|\.\./[\w./-]*|\d+[dhms]", re.ASCII)
 _KEYWORDS = frozenset({"true", "false", "null"})
@@ -36,6 +37,10 @@ _ORDER = (
     ("store",),
 )
 _CLICKS = frozenset({"click", "clicked", "clk", "isclick"})
+_SERVE: dict[str, Any] = {"listen": "127.0.0.1:8500", "http": "127.0.0.1:8080"}
+_EVENTS_ADDRESS, _STREAM = "127.0.0.1:8600", "interactions"
+# The formats of the `date` command for the units of an event time.
+_DATE_FORMATS = {"auto": "%FT%TZ", "s": "%s", "ms": "%s000", "us": "%s000000", "ns": "%s000000000"}
 _SECOND_US = 1_000_000
 _COMMENT_AT, _WIDTH = 48, 110
 
@@ -75,7 +80,10 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     """Turn a placed draft into a job that serves, joins feedback within `window`, and trains on it.
 
     The job starts from the data if that has the columns of the joined examples and a calendar time.
+    A recommender trains on the events that it is sent, so it needs no join.
     """
+    if draft.label is None:
+        return _online_recommender(draft, name, now_us)
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     features, left_out = [], list(draft.left_out)
     for one in draft.features:
@@ -86,7 +94,7 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
             features.append(one)
     if not features:
         raise InitError("the impression log reserves the names of all features; rename the columns")
-    label, joined, explanation = _joined_label(draft, window)
+    label, joined, explanation = _joined_label(draft.label, window)
     # Feedback without an action is a click.
     is_click = "value" not in joined and is_outcome(draft.label.column, LABELS | _CLICKS)
     joined = {"action": "click" if is_click else label["column"], **joined}
@@ -97,13 +105,7 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
         train["max_unusable"] = None
         reasons["train"] = "impressions without feedback have no label, and are skipped"
     if draft.newest_us is not None and not draft.label.explode:
-        # The history ends before `until`, so the default would skip the events at its newest time.
-        until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
-        until = datetime.fromtimestamp(until_us // _SECOND_US, UTC).isoformat()
-        sections["stages"] = {"history": sections["source"], "until": until}
-        if draft.newest_us >= now_us:
-            notes.append("some records are dated in the future, and will be skipped")
-        reasons["stages"] = "train on the data first"
+        _add_history(draft, now_us, sections, reasons, notes)
     else:
         why = "lists slates" if draft.label.explode else "has no dates"
         notes.append(
@@ -122,12 +124,8 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
         "source": {"format": "log", "path": f"{events}/examples"},
         "label": label,
         "train": train,
-        "serve": {
-            "listen": "127.0.0.1:8500",
-            "http": "127.0.0.1:8080",
-            "impressions": {} if draft.item is None else {"item": draft.item},
-        },
-        "events": {"path": events, "listen": "127.0.0.1:8600"},
+        "serve": _SERVE | {"impressions": {} if draft.item is None else {"item": draft.item}},
+        "events": {"path": events, "listen": _EVENTS_ADDRESS},
         "join": join,
     }
     reasons |= {
@@ -142,16 +140,49 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     )
 
 
-def _joined_label(draft: Draft, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
+def _online_recommender(draft: Draft, name: str, now_us: int) -> Draft:
+    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
+    if draft.newest_us is not None:
+        _add_history(draft, now_us, sections, reasons, notes)
+    else:
+        del sections["event_time"], reasons["event_time"]
+        notes.append(
+            "the data has no dates, so the job starts untrained; to train on the data, convert it to "
+            f"JSON lines and run `trilith events append FILE --stream {_STREAM}`"
+        )
+    events = f"runs/{name}/events"
+    sections |= {
+        "source": {"format": "log", "path": f"{events}/{_STREAM}"},
+        "serve": _SERVE,
+        "events": {"path": events, "listen": _EVENTS_ADDRESS},
+    }
+    reasons |= {"source": "the events that you send", "events": "accept and store events"}
+    return replace(draft, sections=sections, reasons=reasons, notes=notes)
+
+
+def _add_history(
+    draft: Draft, now_us: int, sections: dict[str, Any], reasons: dict[str, str], notes: list[str]
+) -> None:
+    assert draft.newest_us is not None  # noqa: S101  # callers check it
+    # The history ends before `until`, so the default would skip the events at its newest time.
+    until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
+    until = datetime.fromtimestamp(until_us // _SECOND_US, UTC).isoformat()
+    sections["stages"] = {"history": sections["source"], "until": until}
+    if draft.newest_us >= now_us:
+        notes.append("some records are dated in the future, and will be skipped")
+    reasons["stages"] = "train on the data first"
+
+
+def _joined_label(given: Label, window: str) -> tuple[dict[str, Any], dict[str, Any], str]:
     """Return a label that fits both the data and the joined examples, its `join` entry, and a comment."""
-    label = dict(draft.label.section or {"column": "click"})
+    label = dict(given.section or {"column": "click"})
     if label["column"] in (*RESERVED, ITEM):
         raise InitError(f"the impression log reserves the name {label['column']}; rename the label")
     waits = f"each impression waits {window} for feedback"
     rule = label.get("positive_if", "")
     sign, values = re.findall(r"^\s*(==|!=|not\s+in\b|in\b|)\s*\[?(.*?)\]?\s*$", rule)[0]
-    is_numeric = draft.label.column.numbers is not None and values != '""'
-    if not draft.label.is_binary or (is_numeric and rule.replace(" ", "") not in ("", ">0", "==1")):
+    is_numeric = given.column.numbers is not None and values != '""'
+    if not given.is_binary or (is_numeric and rule.replace(" ", "") not in ("", ">0", "==1")):
         return label, {"window": window, "value": "last"}, f"{waits} with a value"
     if sign and not is_numeric:  # the joiner writes 1 and 0
         is_listed = sign in ("==", "in")
@@ -160,7 +191,9 @@ def _joined_label(draft: Draft, window: str) -> tuple[dict[str, Any], dict[str, 
 
 
 def feedback_example(draft: Draft) -> str:
-    """Return a command that sends feedback to a closed-loop job."""
+    """Return a command that sends feedback to a closed-loop job, or an event to a recommender."""
+    if draft.label is None:
+        return _event_example(draft)
     [joined] = draft.sections["join"]["labels"].values()
     item = "POSITION" if draft.item is None else draft.item.upper()
     body = {"request_id": "REQUEST_ID", "item": item, "action": joined["action"]}
@@ -168,14 +201,34 @@ def feedback_example(draft: Draft) -> str:
     return f"curl {draft.sections['serve']['http']}/v1/feedback -d {shlex.quote(json.dumps(body))}"
 
 
+def _event_example(draft: Draft) -> str:
+    model, time = draft.sections["model"], draft.sections.get("event_time")
+    columns = {
+        one.entry["name"]: one.entry.get("column", one.entry["name"]) for one in draft.features
+    }
+    body = {columns[model["user"]]: "USER", columns[model["item"]]: "ITEM"}
+    if "event" in model:
+        body[model["event"]] = max(model["weights"], key=model["weights"].get)
+    if time is not None:
+        body[time["column"]] = "@NOW@"
+    text = shlex.quote(json.dumps(body))
+    if time is not None:
+        form = time.get("format") or _DATE_FORMATS.get(time.get("unit", "auto"))
+        text = text.replace(
+            "@NOW@", f"'\"$(date -u {shlex.quote('+' + form)})\"'" if form else "TIME"
+        )
+    return f"curl {draft.sections['serve']['http']}/v1/events/{_STREAM} -d {text}"
+
+
 def job_text(draft: Draft, name: str, file: str) -> str:
     """Return the job file of a placed draft. `file` is its name, for the first comment."""
-    command = "serve" if "join" in draft.sections else "train"
+    command = "serve" if "events" in draft.sections else "train"
     lines = [
         f"# Written by `trilith init`. Check the guesses, then run: trilith {command} {_one_line(file)}"
     ]
-    if "join" in draft.sections:
-        lines.append(f"# Send feedback: {feedback_example(draft)}")
+    if "events" in draft.sections:
+        what = "an event" if draft.label is None else "feedback"
+        lines.append(f"# Send {what}: {_one_line(feedback_example(draft))}")
     lines.append(f"job: {_yaml(name)}")
     for group in _ORDER:
         own: list[str] = []
@@ -183,7 +236,7 @@ def job_text(draft: Draft, name: str, file: str) -> str:
             if key == "features":
                 own += _feature_lines(draft)
             elif draft.sections.get(key):
-                own += _section_lines(key, draft.sections[key], draft.reasons.get(key))
+                own += _section_lines(key, draft.sections[key], draft.reasons)
         lines += ["", *own] if own else []
     return "\n".join(lines) + "\n"
 
@@ -226,12 +279,17 @@ def _feature_lines(draft: Draft) -> list[str]:
     ]
 
 
-def _section_lines(key: str, value: Any, reason: str | None, indent: str = "") -> list[str]:
+def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str = "") -> list[str]:
+    """Format a section. `reasons` has its comment by `key`, and those of its members by `key.member`."""
+    reason = reasons.get(key)
+    own = {
+        name.partition(".")[2]: one for name, one in reasons.items() if name.startswith(f"{key}.")
+    }
     line = f"{indent}{key}: {_yaml(value)}"
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
-    if is_short or not isinstance(value, dict):
+    if (is_short and not own) or not isinstance(value, dict):
         return [_commented(line, reason)]
-    inner = (_section_lines(_string(name), one, None, f"{indent}  ") for name, one in value.items())
+    inner = (_section_lines(_string(name), one, own, f"{indent}  ") for name, one in value.items())
     return [_commented(f"{indent}{key}:", reason), *(one for lines in inner for one in lines)]
 
 

@@ -93,7 +93,10 @@ def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named:
             return found[0]
     if flags:
         names = ", ".join(one.name for one in flags)
-        raise InitError(f"the label is not obvious; give --label with a column such as {names}")
+        raise InitError(
+            f"the label is not obvious; give --label with a column such as {names}, or --model "
+            "recommender for a log of positive events"
+        )
     raise NoLabelError(
         f"no column looks like a label; give --label with one of {', '.join(columns)}"
     )

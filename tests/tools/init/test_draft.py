@@ -14,7 +14,8 @@ from trilith.job.data_facts import data_facts
 from trilith.job.job_file import parse_job
 from trilith.job.planner import resolve
 from trilith.tools.init import job_text, sample
-from trilith.tools.init.draft import Options, draft_job
+from trilith.tools.init.draft import draft_job
+from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoLabelError
 
 pytestmark = pytest.mark.system
@@ -164,10 +165,14 @@ def test_slates_become_one_example_for_each_item(tmp_path, name):
 
 
 def test_a_log_without_a_label_is_explained(tmp_path):
-    with pytest.raises(NoLabelError, match="only positive events"):
+    with pytest.raises(NoLabelError, match="give --user and --item"):
         drafted(tmp_path, {"clicked": None})
     with pytest.raises(NoLabelError, match="holds IDs"):
-        drafted(tmp_path, {"clicked": None, "click_article_id": random(3).integers(99, size=N)})
+        drafted(
+            tmp_path,
+            {"clicked": None, "click_article_id": random(3).integers(99, size=N)},
+            model="fm",
+        )
     with pytest.raises(InitError, match="did you mean clicked"):
         drafted(tmp_path, {}, label="clickd")
     with pytest.raises(InitError, match="such as clicked, liked"):

@@ -1,0 +1,112 @@
+"""Drafting a recommender for a log without a label."""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from tests.tools.init.test_draft import checked, kinds
+from trilith.tools.init.errors import InitError
+
+pytestmark = pytest.mark.system
+
+N = 600
+RNG = np.random.default_rng(0)
+USERS, ITEMS = np.divmod(RNG.permutation(90 * 40)[:N], 40)
+LOG = {"ts": 1_700_000_000 + 600 * np.arange(N), "user": USERS, "item": ITEMS}
+TYPES = RNG.choice(["view", "addToCart", "purchase", "remove_from_cart", "zoom"], N)
+
+
+def drafted(folder, columns, **options):
+    path = folder / "log.parquet"
+    pq.write_table(pa.table({k: v for k, v in (LOG | columns).items() if v is not None}), path)
+    draft, facts = checked(path, **options)
+    assert facts.examples == N
+    return draft
+
+
+@pytest.mark.parametrize(
+    ("user", "item", "others"),
+    [
+        ("visitorid", "itemid", ["transactionid"]),
+        ("CustomerID", "StockCode", ["InvoiceNo"]),
+        ("user_id", "click_article_id", ["session_id", "session_size"]),
+        ("user_id", "product_id", ["user_session", "product_category_id", "user_age"]),
+        ("Member_number", "itemDescription", []),
+        ("order_id", "product_id", ["product_name"]),
+        ("listener", "track", ["artist"]),
+    ],
+)
+def test_the_user_and_the_item_are_found_by_name(tmp_path, user, item, others):
+    columns = dict.fromkeys(others, np.arange(N) % 200) | {"user": None, "item": None}
+    columns |= {item: [f"i{one}" for one in ITEMS], user: USERS}
+    model = drafted(tmp_path, columns).sections["model"]
+    assert model == {"kind": "recommender", "user": user, "item": item, "repeats": False}
+
+
+def test_columns_without_names_are_taken_in_order(tmp_path):
+    path = tmp_path / "log.csv"
+    path.write_text("".join(f"u{a},i{b}\n" for a, b in zip(USERS, ITEMS, strict=True)))
+    draft, _ = checked(path)
+    assert (draft.sections["model"]["user"], draft.item) == ("c1", "c2")
+    assert draft.sections["event_time"] == {"records_per_s": 1}
+    assert "c1 is the user" in draft.notes[0]
+
+
+def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
+    columns = {
+        "brand": [f"b{one % 5}" for one in ITEMS],
+        "tags": [[f"t{one % 3}", f"u{one % 7}"] for one in ITEMS],
+        "price": ITEMS + RNG.random(N),
+        "name": [f"n{one}" for one in ITEMS],
+        "country": np.where(USERS % 30, "DE", "FR"),
+    }
+    draft = drafted(tmp_path, columns)
+    attributes = {"brand": "categorical", "tags": "multi_valued", "price": "numeric"}
+    assert kinds(draft) == {"user": "categorical", "item": "categorical"} | attributes
+    draft = drafted(tmp_path, columns, keep=["name"], drop=["brand"])
+    assert {one.column for one in draft.left_out} == {"brand", "country"}
+
+
+def test_types_of_events_get_weights(tmp_path):
+    draft = drafted(tmp_path, {"event_type": TYPES})
+    usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}
+    assert draft.sections["model"]["weights"] == usual
+    assert "weight 1: zoom" in draft.notes[0]
+    draft = drafted(tmp_path, {"event_type": TYPES}, weights={"zoom": 2})
+    assert (draft.sections["model"]["weights"], draft.notes) == (usual | {"zoom": 2}, [])
+    assert "event" not in drafted(tmp_path, {"event_type": TYPES}, event="none").sections["model"]
+
+
+def test_returns_to_an_item_are_repeats_but_reloads_are_not(tmp_path):
+    reloads = {"user": USERS[np.arange(N) // 2], "item": ITEMS[np.arange(N) // 2]}
+    assert not drafted(tmp_path, reloads).sections["model"]["repeats"]
+    assert drafted(tmp_path, {"user": USERS % 10}).sections["model"]["repeats"]
+    assert not drafted(tmp_path, {"user": USERS % 10}, repeats=False).sections["model"]["repeats"]
+
+
+def test_ratings_become_a_recommender_on_request(tmp_path):
+    ratings = {"rating": 1 + np.arange(N) % 5}
+    assert drafted(tmp_path, ratings).label is not None
+    assert set(kinds(drafted(tmp_path, ratings, model="recommender"))) == {"user", "item"}
+    model = drafted(tmp_path, ratings, event="rating", weights={"1": 0}).sections["model"]
+    assert model["weights"] == {"1": 0, "2": 1, "3": 1, "4": 1, "5": 1}
+
+
+@pytest.mark.parametrize(
+    ("columns", "options", "message"),
+    [
+        ({"item": None}, {"model": "recommender"}, "looks like the item; give --item"),
+        ({}, {"user": "item", "item": "item"}, "different columns"),
+        ({}, {"user": "usr"}, "did you mean user"),
+        ({}, {"user": "user", "label": "ts"}, "has no label"),
+        ({}, {"weights": {"view": 1}}, "give --event"),
+        ({}, {"event": "item"}, "a column of its own"),
+        ({"event": ["view"] * N}, {"event": "event", "weights": {"view": 0}}, "the weight 0"),
+    ],
+)
+def test_errors_name_the_option(tmp_path, columns, options, message):
+    with pytest.raises(InitError, match=message):
+        drafted(tmp_path, columns, **options)

@@ -1,0 +1,179 @@
+"""The options and the result of drafting a job, and the steps that all kinds of job share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.tools.init.columns import find_column
+from trilith.tools.init.errors import InitError
+from trilith.tools.init.event_time import (
+    DAY_US,
+    check_unambiguous,
+    choose_event_time,
+    needs_sorting,
+    times_in,
+)
+from trilith.tools.init.features import KINDS
+from trilith.tools.init.sample import FormatOptions
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.tools.init.columns import Profile
+    from trilith.tools.init.event_time import Times
+    from trilith.tools.init.features import Feature
+    from trilith.tools.init.label import Label
+    from trilith.tools.init.sample import Sample
+
+RECOMMENDER = "recommender"
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The user's choices, named as the options of `trilith init`. None means that the choice is inferred.
+
+    time: The event time column, or "none".
+    kinds: Feature kinds by column. These columns are kept, like those in `keep`.
+    weights: A recommender's weights by type of event.
+    """
+
+    source: FormatOptions = field(default_factory=FormatOptions)
+    label: str | None = None
+    positive_if: str | None = None
+    loss: str | None = None
+    time: str | None = None
+    time_format: str | None = None
+    keep: Sequence[str] = ()
+    drop: Sequence[str] = ()
+    kinds: Mapping[str, str] = field(default_factory=dict)
+    model: str | None = None
+    item: str | None = None
+    user: str | None = None
+    event: str | None = None
+    weights: Mapping[str, float] = field(default_factory=dict)
+    repeats: bool | None = None
+
+    @property
+    def wants_recommender(self) -> bool:
+        given = self.user, self.event, self.weights or None, self.repeats
+        return self.model == RECOMMENDER or any(one is not None for one in given)
+
+    @property
+    def wants_label(self) -> bool:
+        given = self.label, self.positive_if, self.loss
+        return self.model not in (None, RECOMMENDER) or any(one is not None for one in given)
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOut:
+    """A column that is not a feature, and the reason."""
+
+    column: str
+    reason: str
+    is_leak: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """An inferred job, without its name and paths.
+
+    sections: Top-level sections of the job file. reasons: The reason for each section, by its key.
+    label: None for a recommender.
+    newest_us: The latest sampled event time, or None if the events have no dates.
+    item: The column that identifies a candidate, if known.
+    """
+
+    sample: Sample
+    sections: dict[str, Any]
+    reasons: dict[str, str]
+    features: Sequence[Feature]
+    left_out: Sequence[LeftOut]
+    label: Label | None
+    newest_us: int | None
+    item: str | None
+    notes: Sequence[str]
+
+
+class Drafter:
+    """Collects a job's sections, with their reasons and notes. A subclass adds the features and the model."""
+
+    def __init__(self, sample: Sample, columns: Mapping[str, Profile], options: Options) -> None:
+        self._sample, self._columns, self._options = sample, columns, options
+        self._sections: dict[str, Any] = {"source": dict(sample.source)}
+        self._reasons: dict[str, str] = {}
+        self._train: dict[str, Any] = {}
+        self._notes = list(sample.notes)
+        self._left_out: list[LeftOut] = []
+        self._times = {name: found for name, one in columns.items() if (found := times_in(one))}
+
+    def _drafted(
+        self, time: Times | None, features: Sequence[Feature], label: Label | None, item: str | None
+    ) -> Draft:
+        newest_us = int(time.valid.max()) if time is not None and time.is_calendar else None
+        sections = self._sections | ({"train": self._train} if self._train else {})
+        return Draft(
+            self._sample,
+            sections,
+            self._reasons,
+            features,
+            self._left_out,
+            label,
+            newest_us,
+            item,
+            self._notes,
+        )
+
+    def _event_time(self) -> Times | None:
+        name, form = self._options.time, self._options.time_format
+        time = choose_event_time(list(self._times.values()))
+        if name == "none" and name not in self._columns:
+            time = None
+        elif name is not None or form is not None:
+            if name is None and time is None:
+                raise InitError("--time-format needs a time column; give --time")
+            column = find_column(
+                self._columns, name or (time.column.name if time else ""), "--time"
+            )
+            time = times_in(column, is_certain=True, given=form)
+            if time is None:
+                raise InitError(
+                    f"cannot read {column.name} as times, such as {next(iter(column.values), 'none')}; "
+                    "give --time-format with a unit or a pattern such as '%d/%m/%Y %H:%M'"
+                )
+        if time is None:
+            self._reasons["event_time"] = "none; records are read in file order"
+            return None
+        check_unambiguous(time)
+        self._sections["event_time"] = time.section
+        first, last = (
+            np.datetime64(int(one), "us") for one in (time.valid.min(), time.valid.max())
+        )
+        reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
+        if not time.is_calendar:
+            reason = "not dates, so read as time since the start"
+        if needs_sorting(time, self._sample.file_of, is_complete=self._sample.is_complete):
+            self._sections["source"]["order_by"] = time.column.name
+            reason += "; unsorted, so order_by sorts it in memory"
+        self._reasons["event_time"] = reason
+        if time.span_us > 14 * DAY_US:
+            days = next((one for one in (1, 7) if time.span_us < 200 * one * DAY_US), 30)
+            self._train["metrics"] = {"window": f"{days}d"}
+        self._tolerate(1 - len(time.valid) / len(time.us), "event time")
+        return time
+
+    def _tolerate(self, share: float, what: str) -> None:
+        if share > 0.01:
+            self._notes.append(f"{share:.0%} of records have no valid {what}, and will be skipped")
+            self._train["max_unusable"] = None
+
+    def _named(self, name: str, option: str) -> str:
+        return find_column(self._columns, name, option).name
+
+    def _given_kinds(self) -> dict[str, str]:
+        kinds = {self._named(name, "--kind"): kind for name, kind in self._options.kinds.items()}
+        if unknown := set(kinds.values()) - set(KINDS):
+            raise InitError(f"--kind: unknown kind {min(unknown)}; use one of {', '.join(KINDS)}")
+        return kinds
