@@ -167,7 +167,7 @@ def resolve(
         fit_model=fit_model,
         follow_model=partial(followed_model, resolve=resolve, host=job),
         definition=Definition(json.dumps(definition_of(job)), str(job.code_folder)),
-        data_notes=partial(data_notes, job, examples),
+        data_notes=partial(data_notes, job, examples, workers=workers),
     )
     if spread is not None:
         check_cluster(plan, errors)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.unrelated_files import note_of
-from trilith.job.data_notes import ids, labels, order, repeats, slates, texts, times
+from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.join import JoinSection
 from trilith.job.resolve_streams import missing_join
@@ -67,6 +67,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     ids.check,
     texts.check_lists,
     repeats.check,
+    shared_users.check,
     slates.check_undeclared,
     slates.check_shared_ids,
     _short_pauses,
@@ -75,7 +76,9 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
 )
 
 
-def data_notes(job: LoadedJob, examples: ExampleSpec, source: Source) -> list[str]:
+def data_notes(
+    job: LoadedJob, examples: ExampleSpec, source: Source, *, workers: int = 1
+) -> list[str]:
     """Return one-line warnings about the first records."""
-    preview = DataPreview(job, examples, list(first_records(source)), source)
+    preview = DataPreview(job, examples, list(first_records(source)), source, workers)
     return [note for check in _CHECKS for note in check(preview)]

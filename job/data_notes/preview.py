@@ -24,12 +24,14 @@ class DataPreview:
     """A job and a sample of its data: `heads` holds the first records of up to three partitions.
 
     source: Allows reading more records. If None, only `heads` is available.
+    workers: The number of workers that read the data.
     """
 
     job: LoadedJob
     examples: ExampleSpec
     heads: Sequence[EventChunk]
     source: Source | None = None
+    workers: int = 1
 
     def first_chunks(self) -> Iterator[pa.RecordBatch]:
         """Yield the first full chunk of each previewed partition, unless the source is sorted or live."""

@@ -26,7 +26,8 @@ class TableDiff:
     """The differences in one embedding table between two checkpoints.
 
     changed: Shared rows whose weights, state or last_seen_s differ, or all shared rows if the width differs.
-    largest_change: The largest absolute weight change, or None if widths differ. largest_fid: Its feature ID.
+    largest_change: The largest absolute weight change, or None if widths differ or the table holds state such
+        as counts, whose rows are not weights. largest_fid: Its feature ID.
     """
 
     table: str
@@ -83,12 +84,15 @@ def diff_checkpoints(
     """
     readers = CheckpointReader(location, before), CheckpointReader(location, after)
     tables: dict[str, TableDiff] = {}
+    state = {*before.description.state_tables, *after.description.state_tables}
     # Rows are held three times: as read, merged and sorted.
     memory_needed = 3 * sum(reader.size_bytes() for reader in readers)
     for window in bucket_windows(memory_needed, memory_bytes):
         old, new = (reader.rows(*window) for reader in readers)
         for name in {**old, **new}:
-            so_far = tables.get(name, TableDiff(name))
+            so_far = tables.get(
+                name, TableDiff(name, largest_change=None if name in state else 0.0)
+            )
             tables[name] = _compared(so_far, old.get(name), new.get(name))
         if on_progress is not None:
             on_progress(window.end, 1024)
@@ -132,9 +136,11 @@ def _compared(so_far: TableDiff, old: TableDelta | None, new: TableDelta | None)
     for left, right in ((old.weights, new.weights), (old.state, new.state)):
         differs |= (left[at_old].view(np.uint32) != right[at_new].view(np.uint32)).any(axis=1)
     so_far = replace(so_far, changed=so_far.changed + int(np.count_nonzero(differs)))
+    if so_far.largest_change is None:
+        return so_far
     moved = _distance(old.weights[at_old], new.weights[at_new]).max(axis=1)
     largest = int(moved.argmax())
-    if so_far.largest_change is None or moved[largest] <= so_far.largest_change:
+    if moved[largest] <= so_far.largest_change:
         return so_far
     return replace(so_far, largest_change=float(moved[largest]), largest_fid=int(both[largest]))
 

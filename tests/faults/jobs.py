@@ -65,7 +65,13 @@ def write_stream(folder: Path, seed: int, records: int, partitions: int) -> Stre
     return Stream(folder, fids)
 
 
-MODELS = {"counting": {"kind": "counting"}, "fm": {"kind": "fm", "dim": 4}, "torch": TORCH}
+MODELS = {
+    "counting": {"kind": "counting"},
+    "recommender": {"kind": "recommender", "user": "user", "item": "item", "neighbors": 8},
+    "fm": {"kind": "fm", "dim": 4},
+    "torch": TORCH,
+}
+COUNTING = ("counting", "recommender")
 
 
 def write_job(
@@ -73,13 +79,12 @@ def write_job(
 ) -> Path:
     """A job that saves as often as it can, compacts often, and keeps little.
 
-    model: counting, whose weights are the numbers of occurrences, or fm or torch, whose tables have admission
-    and expiry.
+    model: counting or recommender, whose weights are the numbers of occurrences, or fm or torch, whose tables
+    have admission and expiry.
     """
-    counting = model == "counting"
     user: dict[str, Any] = {"name": "user", "kind": "categorical", "slot": USER_SLOT}
     item: dict[str, Any] = {"name": "item", "kind": "categorical", "slot": ITEM_SLOT}
-    if not counting:
+    if model not in COUNTING:
         item |= {"admission": {"after": 2}, "ttl": "300s"}
         user |= {"ttl": "1000s"}
     job: dict[str, Any] = {
@@ -98,6 +103,9 @@ def write_job(
         "serve": {"listen": "127.0.0.1:0", "sync_interval": "10ms"},
         "admin": None,
     }
+    if model == "recommender":
+        del job["label"], user["slot"], item["slot"]
+        job["train"]["metrics"] = {"window": "500s"}
     if store is not None:
         job["store"] = {
             "url": str(store),

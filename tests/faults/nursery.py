@@ -21,7 +21,12 @@ __all__ = ["EventsServer"]
 sync_nothing()
 with tempfile.TemporaryDirectory(prefix="trilith-nursery-") as _folder:
     _stream = write_stream(Path(_folder), seed=0, records=64, partitions=1)
-    for _model in ("counting", "fm", *(["torch"] if "TRILITH_FAULTS" in os.environ else [])):
+    for _model in (
+        "counting",
+        "recommender",
+        "fm",
+        *(["torch"] if "TRILITH_FAULTS" in os.environ else []),
+    ):
         _job = write_job(Path(_folder), _stream, model=_model, shards=2, store=None)
         prepare(resolve(load_job(_job)))
 

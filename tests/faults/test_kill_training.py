@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.faults.jobs import ITEM_SLOT, USER_SLOT, write_job, write_stream
+from tests.faults.jobs import COUNTING, ITEM_SLOT, USER_SLOT, write_job, write_stream
 from tests.faults.killing import train_and_kill, train_whole
 from tests.faults.trainee import equal_counts
 from tests.more import more
@@ -35,7 +35,8 @@ LONGEST_LIFE_S = 1.0 if ALL else 0.4
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize(
-    ("model", "shards"), [*product(["counting", "fm"], [1, 4]), *more([("torch", 2)])]
+    ("model", "shards"),
+    [*product(["counting", "fm"], [1, 4]), ("recommender", 2), *more([("torch", 2)])],
 )
 def test_a_killed_run_ends_as_one_that_nobody_touched(
     tmp_path: Path,
@@ -47,14 +48,18 @@ def test_a_killed_run_ends_as_one_that_nobody_touched(
     seed = int.from_bytes(os.urandom(4)) if ALL else run + 1
     print(f"seed {seed}")
     rng = np.random.default_rng(seed)
-    stream = write_stream(tmp_path, seed, RECORDS, partitions=2)
+    records = RECORDS // 3 if model == "recommender" else RECORDS
+    stream = write_stream(tmp_path, seed, records, partitions=2)
     whole = train_whole(write_job(tmp_path, stream, model=model, shards=shards, store=None))
     job = write_job(tmp_path, stream, model=model, shards=shards, store=tmp_path / "store")
     ended = train_and_kill(job, rng, longest_life_s=LONGEST_LIFE_S, most_kills=KILLS)
     print(f"{model}, {shards} shard(s): {ended.kills} kills")
     record_property("kills", ended.kills)
-    if model == "counting":
+    if model in COUNTING:
         assert equal_counts(ended.outcome["counts"], stream.counts())
+    if model == "recommender":
+        items = {fid: count for fid, count in stream.counts().items() if fid >> 48 == ITEM_SLOT}
+        assert equal_counts(ended.outcome["events"], items)
     assert ended.outcome == whole
 
 

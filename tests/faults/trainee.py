@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from tests.cluster.fleet.counting import item_events
 from tests.cluster.fleet.local.operated import rows_of
 from tests.faults.marks import Mark, die_before
 from trilith.base.clock import SystemClock
@@ -23,6 +24,7 @@ from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.features.statistics import Statistics
+from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.maintenance import MaintenancePolicy
 from trilith.ps.stream import title_of
 
@@ -95,14 +97,16 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
     """Everything that must be as if nothing had happened."""
     progress = run.progress()
     counts: dict[str, float] = {}
-    tables = [spec.name for spec in run.coordinator.job.layout.specs[0].tables]
-    for name in tables:
-        for rows in [] if name == Statistics.table else rows_of(run, name):
+    tables = {spec.name: spec for spec in run.coordinator.job.layout.specs[0].tables}
+    for name, spec in tables.items():
+        for rows in [] if spec.is_state else rows_of(run, name):
             for fid, weight in zip(rows.fids.tolist(), rows.weights[:, 0].tolist(), strict=True):
                 counts[str(fid)] = counts.get(str(fid), 0.0) + weight
     return {
         "digest": run.digest(),
         "counts": counts,
+        "events": item_events(rows_of(run, ITEMS) if ITEMS in tables else []),
+        "retrieval": progress.retrieval and progress.retrieval.to_dict(),
         "statistics": {
             str(fid): words.tolist()
             for rows in (rows_of(run, Statistics.table) if Statistics.table in tables else [])

@@ -10,12 +10,14 @@ import numpy as np
 
 from trilith.ingest.stream.offset_ranges import union
 from trilith.model.fids import integer_fids, slot_prefix
+from trilith.model.recommender.kernels.merges import HISTORY_EVENTS
+from trilith.model.recommender.tables import ITEMS, USERS, doubles
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from trilith.base.arrays import I64, U64
@@ -98,6 +100,27 @@ def counted(
                 panes = words[:, begin + 2 * outcome : begin + 2 * outcome + 2]
                 _add(found, fids, panes.sum(axis=1))
     return +views, +clicks
+
+
+def item_events(tables: Iterable[TableDelta]) -> Counter[int]:
+    """Return each item's undecayed count from a recommender's @items table, after checking their total."""
+    found: Counter[int] = Counter()
+    for rows in tables:
+        _add(found, rows.fids, doubles(np.ascontiguousarray(rows.weights))[:, -1])
+    for total, count in found.most_common(1):
+        del found[total]
+        assert count == found.total()
+    return found
+
+
+def recommender_events(folder: Path, plan: Plan, manifest: Manifest) -> tuple[Counter[int], ...]:
+    """Return the events of each item and of each user, according to a recommender's state in a checkpoint."""
+    tables = list(_tables(folder, plan, manifest, None))
+    users: Counter[int] = Counter()
+    for name, rows in tables:
+        if name == USERS:
+            _add(users, rows.fids, rows.weights.view(np.uint32)[:, HISTORY_EVENTS])
+    return item_events(rows for name, rows in tables if name == ITEMS), users
 
 
 def _tables(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
+from tests.cluster.fleet.counting import Occurrences, counts, newest, recommender_events, write_job
 from tests.conditions import until
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
@@ -15,6 +15,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.job.resolve_runtime import ProcessCounts
+from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
@@ -86,14 +87,17 @@ class RunningCounts:
         assert manifest.skips == (skips or {})
         found = counts(self.folder, self._plan, manifest)
         assert found == self._occurrences.up_to(manifest.positions, skips)
+        if ITEMS in manifest.description.state_tables:
+            items, users = recommender_events(self.folder, self._plan, manifest)
+            assert items + users == found
         return manifest
 
 
 @contextmanager
-def in_this_process(folder: Path) -> Iterator[RunningCounts]:
+def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
     """On the local fleet."""
     train = {"batch_size": 64, "shards": SHARDS, "standbys": 1, "workers": 2}
-    plan = resolve(load_job(write_job(folder, rest_s=REST_S, train=train)))
+    plan = resolve(load_job(write_job(folder, rest_s=REST_S, train=train, **sections)))
     encoded: list[str] = []
     stop = threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=True, notify=encoded.append) as run:
@@ -115,7 +119,7 @@ def in_this_process(folder: Path) -> Iterator[RunningCounts]:
 
 
 @contextmanager
-def on_a_cluster(folder: Path, cluster: Cluster) -> Iterator[RunningCounts]:
+def on_a_cluster(folder: Path, cluster: Cluster, **sections: Any) -> Iterator[RunningCounts]:
     """On the Ray fleet."""
     from trilith.cluster.fleet.ray.launch import running
     from trilith.cluster.fleet.ray.shipping import JobText
@@ -129,6 +133,7 @@ def on_a_cluster(folder: Path, cluster: Cluster) -> Iterator[RunningCounts]:
         train={"batch_size": 64},
         admin={"listen": admin},
         cluster=spread,
+        **sections,
     )
     job = JobText.read(file, spread=ProcessCounts())
     encoded: list[str] = []

@@ -1,0 +1,57 @@
+"""Warn if the workers of a recommender read partitions that share users."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import combinations
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.errors import FeatureError
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import is_anonymous
+from trilith.model.models.recommender import RecommenderModel
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.arrays import I64, U64
+    from trilith.job.data_notes.preview import DataPreview
+
+
+def check(poll: DataPreview) -> Iterator[str]:
+    """Yield a warning if two partitions have events of the same user in the period that both begin with."""
+    model = poll.job.settings.model
+    if not isinstance(model, RecommenderModel) or poll.workers < 2:
+        return
+    for pair in combinations(_events(poll, model.user), 2):
+        # Partitions that follow each other in time, such as daily files, are never read side by side.
+        begin_us = max(times_us.min() for _, times_us in pair)
+        end_us = min(times_us.max() for _, times_us in pair)
+        one, other = (users[(at >= begin_us) & (at <= end_us)] for users, at in pair)
+        if np.isin(one, other).any():
+            yield (
+                f"{poll.workers} workers read partitions that share users, so a worker misses the events "
+                "that a user has just had in other partitions, and recommendations get worse: partition "
+                f"the stream by {model.user}, or use one worker"
+            )
+            return
+
+
+def _events(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
+    """Yield the users and times of each previewed partition's first events."""
+    features, event_time = poll.examples.features, poll.examples.event_time
+    feature = {one.name: one for one in features.with_fids}[user]
+    for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
+        times_us = np.zeros(records.num_rows, np.int64)
+        rows = InputRows(records, times_us, features.missing)
+        with suppress(FeatureError):  # Training reports a missing column.
+            users, _ = feature.identified(rows)
+            is_usable = ~is_anonymous(users)
+            if isinstance(event_time, EventTimeSpec):
+                times_us = event_time.extract(rows)
+                is_usable &= times_us > 0
+            if is_usable.any():
+                yield users[is_usable], times_us[is_usable]

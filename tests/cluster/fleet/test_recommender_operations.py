@@ -1,0 +1,88 @@
+"""Operations and failures of a recommender with two workers, two shards, standbys and a replica, on either fleet."""
+
+import os
+import signal
+
+import pytest
+
+from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, in_this_process, on_a_cluster
+from trilith.serving.client import PredictClient
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+
+JOB = {
+    "source": {"format": "synthetic", "partitions": 4, "users": 300, "items": 200},
+    "features": [
+        {"name": name, "kind": "categorical", "column": f"{name}_id"} for name in ("user", "item")
+    ],
+    "model": {"kind": "recommender", "user": "user", "item": "item", "neighbors": 16},
+}
+
+
+def check_serving(job, shards):
+    """Check that the replica follows all shards, and recommends from their lists."""
+
+    def replicas():
+        return [one for one in job.target.status().replicas if one.ready]
+
+    job.until("a replica is ready", lambda: [len(one.epochs) for one in replicas()] == [shards])
+    with PredictClient(replicas()[0].address, timeout_s=TIMEOUT_S) as client:
+        job.until("items are served", lambda: client.recommend({}, 1).items)
+        [popular] = client.recommend({}, 1).items
+        similar = f"similar to {popular}"
+        job.until("lists are served", lambda: similar in client.similar(popular, 5).reasons)
+
+
+def wait_for_standbys(job):
+    def stand_by():
+        shards = job.target.status().shards
+        return len(shards) == SHARDS and all(one.standby_epoch is not None for one in shards)
+
+    job.until("every shard has a standby", stand_by)
+
+
+@pytest.mark.local
+def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_path):
+    with in_this_process(tmp_path, **JOB) as job:
+        job.learn()
+        good = job.target.create_snapshot("good")
+        job.check(good)
+        begin = good.positions.get("synthetic-1", 0) + 10
+        skips = {"synthetic-1": ((begin, begin + 50),)}
+        job.learn()
+        job.until("more is saved", lambda: job.target.checkpoints()[-1].positions != good.positions)
+        assert job.target.rollback(good.epoch, skips, dry_run=False).rows_changed > 0
+        job.learn()
+        wait_for_standbys(job)
+        assert job.target.failover(1).source == "standby"
+        job.learn()
+        job.target.reshard(3, dry_run=False)
+        job.learn()
+        assert len(job.check(job.target.create_snapshot("last"), skips).shards) == 3
+        check_serving(job, 3)
+
+
+@pytest.mark.ray
+def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cluster):
+    import ray
+
+    from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
+
+    def kill(*names):
+        actors = [ray.get_actor(member_name("counts", name), NAMESPACE) for name in names]
+        for pid in ray.get([one.__ray_call__.remote(lambda _: os.getpid()) for one in actors]):
+            os.kill(pid, signal.SIGKILL)
+
+    with on_a_cluster(tmp_path, cluster, **JOB) as job:
+        job.learn()
+        wait_for_standbys(job)
+        generation = job.target.status().shards[1].generation
+        # Without its standby, the shard returns to its last checkpoint, which the other shard is ahead of.
+        kill("worker-0", instance_name(1, 0), instance_name(1, 1))
+        job.until(
+            "the shard is restored",
+            lambda: any(one.generation > generation for one in job.target.status().shards[1:]),
+        )
+        job.learn()
+        job.check(job.target.create_snapshot("after-kills"))
+        check_serving(job, SHARDS)
