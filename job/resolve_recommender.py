@@ -47,7 +47,7 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool
     if not isinstance(model, RecommenderModel):
         return
     for path, reason in _UNSUPPORTED.items():
-        if job.document.at(path) not in (None, False):
+        if (found := job.document.at(path)) is not None and found is not False:
             errors.reject(path, f"{reason}; leave {path[-1]} out")
     for name, section in (("train", settings.train), ("stages", settings.stages)):
         if section is not None and section.passes > 1:
@@ -62,6 +62,8 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool
         )
     if (model.event is None) != (model.weights is None):
         errors.reject(("model",), "event and weights belong together; set both, or neither")
+    if model.weights is not None and not any(model.weights.values()):
+        errors.reject(("model", "weights"), "no event would count; give a type a weight above 0")
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
     _check_features(job, model, errors)
@@ -128,6 +130,9 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
                 f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "
                 f"attribute_of: {model.item}, or leave {one.name} out",
             )
+        if one.name != model.item and getattr(one, "admission", None) is not None:
+            reason = "in a recommender, admission applies only to items"
+            errors.reject(("features", place, "admission"), f"{reason}; use ttl to limit the state")
         for key in ("table", "slot", "learning_rate", "in_requests"):
             if key in one.model_fields_set:
                 errors.reject(("features", place, key), f"{_NO_EMBEDDINGS}; leave {key} out")

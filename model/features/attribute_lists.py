@@ -79,7 +79,9 @@ class AttributeLists(Enricher):
             # Each example takes its own values, those of an earlier example, or a stored row.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
-            both = FidColumn.concatenated([column, _read(rows, one)])
+            both = FidColumn.concatenated(
+                [column, stored_lists(rows, slot_prefix(one.name, one.slot))]
+            )
             examples.columns[one.name] = both.take(chosen)
         self._cross(examples.columns)
         return Enriched(keys.fids, rows, updates)
@@ -107,15 +109,13 @@ class AttributeLists(Enricher):
             columns[cross.name] = cross.crossed(columns)
 
 
-def _read(rows: F32, feature: MultiValued) -> FidColumn:
-    """Return the feature IDs that each row holds."""
+def stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
+    """Return the feature IDs that each row holds, given the prefix of their slot."""
     words = rows.view(np.uint32)
     counts = words[:, _COUNT].astype(np.int64)
     at, low = _cells(counts)
     fids = words[at, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[at, low]
-    return FidColumn(
-        fids | slot_prefix(feature.name, feature.slot), np.append(0, np.cumsum(counts))
-    )
+    return FidColumn(fids | prefix, np.append(0, np.cumsum(counts)))
 
 
 def _write(rows: F32, changed: I64, column: FidColumn) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.batch import FidColumn
-from trilith.model.features.attribute_lists import AttributeLists
+from trilith.model.features.attribute_lists import AttributeLists, stored_lists
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities, is_missing
 from trilith.model.recommender.candidates import Input
@@ -124,12 +124,7 @@ class SharedAttributes(ValueSource):
         table = AttributeLists.table if attribute.has_many else Attributes.table
         rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
         if attribute.has_many:
-            words = rows.view(np.uint32)
-            most = int(words[:, 1].max(initial=0))
-            halves = words[:, 2 : 2 + 2 * most].astype(np.uint64)
-            values = halves[:, 1::2] << np.uint64(24) | halves[:, ::2]
-            column = FidColumn(values.ravel(), most * np.arange(len(rows) + 1))
-            return _known(column.only((np.arange(most) < words[:, 1:2]).ravel()))
+            return _known(stored_lists(rows, np.uint64(0)))
         ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
         return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).only(ticks > 0)
 

@@ -20,9 +20,9 @@ from trilith.model.recommender.kernels.merges import (
     HISTORY_USED,
 )
 from trilith.model.recommender.tables import (
-    GUEST_ITEMS,
     LOGINS,
     SEEN,
+    TRAILS,
     USERS,
     MoveHistories,
 )
@@ -113,7 +113,7 @@ def logins_of(
         earlier = (stored[:, HISTORY_EVENTS] * ~moves)[np.searchsorted(known, guests[logged])]
         numbers = earlier + np.arange(len(logged)) - np.searchsorted(guests[logged], guests[logged])
         rows = (identities(items[logged]) + 1).view(np.float32).reshape(-1, 2)
-        updates[GUEST_ITEMS] = StateUpdate(state.seen_keys(guests[logged], numbers), rows)
+        updates[TRAILS] = StateUpdate(state.seen_keys(guests[logged], numbers), rows)
     return Logins(owners, updates)
 
 
@@ -126,7 +126,7 @@ def guest_items(
     counts = np.minimum(events, _MOST_EVENTS)
     at = np.repeat(np.arange(len(guests)), counts)
     numbers = np.arange(len(at)) + (events - np.cumsum(counts))[at]
-    rows = pull({GUEST_ITEMS: state.seen_keys(guests[at], numbers)})[GUEST_ITEMS]
+    rows = pull({TRAILS: state.seen_keys(guests[at], numbers)})[TRAILS]
     logged = rows.view(np.int64)[:, 0] - 1
     # Concurrent workers can give two events one number, so the history's own items are added.
     owners, entries = _entries(words)

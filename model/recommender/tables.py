@@ -8,7 +8,7 @@
 
 With model.guest, guests have rows in @users and @seen too, and there are two more tables:
 
-@guest items one row for each event of a guest, because the rows of @seen cannot be listed
+@trails      one row for each event of a guest, because the rows of @seen cannot be listed
 @logins      the history that a guest's latest login moved, after a tag of its batch
 
 Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import TableSpec
 
 USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
-GUEST_ITEMS, LOGINS = "@guest items", "@logins"
+TRAILS, LOGINS = "@trails", "@logins"
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
 BEST_ITEMS = 128
@@ -163,7 +163,7 @@ class RecommenderState:
         guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
         users |= guests
         of_guests = [state_table(LOGINS, 2 + self.history_width, Overwrite(), guests)]
-        of_guests += [] if self.repeats else [state_table(GUEST_ITEMS, 2, Overwrite(), guests)]
+        of_guests += [] if self.repeats else [state_table(TRAILS, 2, Overwrite(), guests)]
         history_rule = MoveHistories() if guests else AddToHistory()
         tables = [
             state_table(USERS, self.history_width, history_rule, users),

@@ -24,13 +24,17 @@ from trilith.ps.state.names import (
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import Factoriser, attribute_names
+from trilith.serving.recommend.filters import passes
 from trilith.serving.replica.row_store import RowChanges
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.base.arrays import F32, U64, Bool
     from trilith.model.features import FeatureSpec
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.recommend.factors import DescribesItems
+    from trilith.serving.recommend.filters import AttributeFilter
     from trilith.serving.replica.row_store import RowReader
     from trilith.serving.replica.weights import WeightSource
 
@@ -40,6 +44,8 @@ logger = logging.getLogger(__name__)
 _CHUNK = 1_024
 # The IVF index is retrained when the catalog has doubled, or after this many updates per item.
 _MOVES = 8
+# The oversampling factor of an approximate search with filters.
+_SPARE = 8
 
 
 def are_items(fids: U64, weights: WeightSource) -> Bool:
@@ -118,6 +124,21 @@ class CatalogKeeper:
         items = self.catalog.items
         for chunk in _chunks(np.union1d(fids, items.fids[items.is_there])):
             self._refresh(chunk)
+
+    def search(self, user_vector: F32, k: int, filters: Sequence[AttributeFilter]) -> U64:
+        """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
+        groups = self.groups
+        if groups is not None:
+            places = groups.best(user_vector, k * (_SPARE if filters else 2))
+            items = self.catalog.items
+            attributes = {name: values[places] for name, values in items.attributes.items()}
+            places = places[passes(filters, attributes, items.is_there[places])]
+            if len(places) >= k:
+                return items.fids[places[:k]]
+        items = self.catalog.items
+        return items.fids[
+            items.best(user_vector, k, passes(filters, items.attributes, items.is_there))
+        ]
 
     def forget(self) -> None:
         """Make the next look() rescan all items."""

@@ -41,7 +41,7 @@ from trilith.serving.recommend.similarity import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import I64, U64
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 DEFAULT_K = 10
 # See RecommendSettings.shortlist.
 _LISTED, _LISTED_COUNTED = 500, 2_000
-# The oversampling factor of an approximate search with filters.
+# A request stops rechecking its filters once it has excluded this many times serve.max_candidates items.
 _SPARE = 8
 
 
@@ -131,7 +131,7 @@ class Recommender:
             excluded = np.append(excluded, history)
         with self._lock:
             user_vector = self._factoriser.user_vector(batch)
-        search = partial(self._search, user_vector, filters=filters)
+        search = partial(self.keeper.search, user_vector, filters=filters)
         best = self._top(search, context, k, filters, excluded, is_ranked=True)
         shown = self._fids(best.items)
         reasons = personal_reasons(self.keeper.catalog, shown, user_vector, history, self._names)
@@ -171,7 +171,7 @@ class Recommender:
 
         def search(count: int) -> U64:
             if not direction.any():
-                return self._search(direction, count, filters)
+                return self.keeper.search(direction, count, filters)
             items = catalog.items
             allowed = passes(filters, items.attributes, items.is_there)
             return items.fids[nearest(items, direction, count, allowed)]
@@ -228,21 +228,6 @@ class Recommender:
             if len(there) == wanted or len(found) < requested:
                 return fids[there], [names[at] for at in there.tolist()]
             requested *= 4
-
-    def _search(self, user_vector: F32, k: int, filters: Sequence[AttributeFilter]) -> U64:
-        """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
-        groups = self.keeper.groups
-        if groups is not None:
-            places = groups.best(user_vector, k * (_SPARE if filters else 2))
-            items = self.keeper.catalog.items
-            attributes = {name: values[places] for name, values in items.attributes.items()}
-            places = places[passes(filters, attributes, items.is_there[places])]
-            if len(places) >= k:
-                return items.fids[places[:k]]
-        items = self.keeper.catalog.items
-        return items.fids[
-            items.best(user_vector, k, passes(filters, items.attributes, items.is_there))
-        ]
 
     def _fids(self, names: Sequence[str]) -> U64:
         found = values_of(self._item, names, self._spec).astype(np.uint64)

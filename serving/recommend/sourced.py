@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
 from trilith.model.models.recommender import Recommending
+from trilith.model.recommender.guests import guest_items
 from trilith.model.recommender.kernels.merges import HISTORY_HEAD
 from trilith.model.recommender.ranker import RANKER, softmax
 from trilith.model.recommender.requests import Requests
@@ -22,6 +23,7 @@ from trilith.model.recommender.tables import (
     history_entries,
     joined_histories,
 )
+from trilith.model.recommender.vector_source import NearVectors
 from trilith.ps.state.names import decoded_names
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import BadRequestError
@@ -67,8 +69,8 @@ def recommender_of(
 class SourcedRecommender:
     """A thread-safe recommender that reads only the rows of a request's candidates.
 
-    If items have attributes, it also keeps a catalog, which it scans if too few candidates pass the filters.
-    It calls `before_scan` first.
+    If items have attributes, it also keeps a catalog, which it scans if too few candidates pass the filters,
+    and searches by the items' vectors. It calls `before_scan` first.
     """
 
     def __init__(
@@ -84,9 +86,15 @@ class SourcedRecommender:
         self._retrieval, self._table = model.retrieval, model.table
         features = {one.name: one for one in predictor.spec.with_fids}
         self._user, self._item = features[model.options.user], features[model.options.item]
+        self._guest = features[model.options.guest or model.options.user]
         self._lock = threading.Lock()
         self._available = availability(settings, predictor.spec)
-        self.filtered = FilteredItems(predictor) if attributes_of_items(predictor.spec) else None
+        vectors = next(
+            (one for one in self._retrieval.sources if isinstance(one, NearVectors)), None
+        )
+        self.filtered: FilteredItems | None = None
+        if vectors is not None or attributes_of_items(predictor.spec):
+            self.filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
         self._thread = self.filtered and KeeperThread(self.filtered.keeper, clock)
         self.before_scan: Callable[[], None] = lambda: None
 
@@ -125,17 +133,16 @@ class SourcedRecommender:
         now_us, newest_us = context.event_ts_us, weights.version.newest_event_ts_us
         if not request.HasField("event_ts_us") and now_us > newest_us + _PAST_US:
             now_us = newest_us
-        users = self._predictor.batch_of(context).columns[self._user.name].fids
-        if request.guest:
-            guest = values_of(self._user, [request.guest], self._predictor.spec).astype(np.uint64)
-            users = np.append(users, guest | slot_prefix(self._user.name, self._user.slot))
+        users = self._users(context, request.guest)
         similar_to, session = map(self._identities, (request.similar_to, request.session))
         if len(similar_to):
             requests = self._requests(users[:0], similar_to, now_us / _US)
         else:
             requests = self._requests(users, session, now_us / _US)
-        # A session may be longer than a history.
-        had = session[:0] if request.include_had or self._retrieval.state.repeats else session
+        had = session[:0]
+        if not (request.include_had or self._retrieval.state.repeats or len(similar_to)):
+            # A session may be longer than a history, and retrieval checks only the first ID's seen items.
+            had = np.append(session, self._guests_items(users[1:]))
         excluded = np.concatenate([self._identities(request.exclude), similar_to, had])[None]
         found, passing = self._candidates(
             requests, k, filters, excluded, include_had=request.include_had
@@ -169,10 +176,15 @@ class SourcedRecommender:
     ) -> tuple[Retrieved, Bool]:
         """Return a request's candidates, and a mask of those that pass the filters: k or more, if they exist."""
         pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
+        near = extra
+        if self.filtered is not None and self.filtered.dim:
+            self.before_scan()
+            near = self.filtered.nearest(requests, k, filters)
         while True:
+            more = np.append(near, extra)[None]
             with self._lock:
                 found = self._retrieval.retrieve(
-                    requests, k, pull, excluded=excluded, extra=extra[None], include_had=include_had
+                    requests, k, pull, excluded=excluded, extra=more, include_had=include_had
                 )
             fids = self._retrieval.state.item_fids(found.listed.items)
             if self.filtered is None:
@@ -184,6 +196,22 @@ class SourcedRecommender:
             self.before_scan()
             scanned = 4 * scanned or _SCANNED + k + excluded.size
             extra = self.filtered.scan(scanned, filters)
+
+    def _users(self, context: Query, guest: str) -> U64:
+        """Return the distinct feature IDs of a request's user and guests, in that order, without placeholders."""
+        columns = self._predictor.batch_of(context).columns
+        users = np.append(columns[self._user.name].fids, columns[self._guest.name].fids)
+        if guest:
+            given = values_of(self._guest, [guest], self._predictor.spec).astype(np.uint64)
+            users = np.append(users, given | slot_prefix(self._guest.name, self._guest.slot))
+        return np.array([*dict.fromkeys(users[~is_anonymous(users)].tolist())], np.uint64)
+
+    def _guests_items(self, guests: U64) -> I64:
+        """Return the items that guests have had, if the model lists them."""
+        state, pull = self._retrieval.state, self._predictor.pull
+        if state.guest_slot is None or not len(guests):
+            return np.empty(0, np.int64)
+        return guest_items(state, guests, pull({USERS: guests})[USERS], pull)[1]
 
     def _requests(self, users: U64, session: I64, now_s: float) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
@@ -201,10 +229,16 @@ class SourcedRecommender:
         return Requests.of(np.append(users, np.uint64(0))[:1], np.array([now_s]), history)
 
     def _by_similarity(self, found: Retrieved, scores: F32) -> I64:
-        """Order candidates by their relatedness over the root of their popularity, as in a cosine similarity."""
-        pairs = zip(self._retrieval.sources, found.supports, strict=True)
-        related = sum(support.strength for source, support in pairs if source.relates_items)
-        return np.lexsort((-scores, -related / np.sqrt(found.supports[0].strength)))
+        """Order candidates by the sum of their likeness in each source, relative to that source's highest.
+
+        By default, likeness is a source's support over the root of the popularity, as in a cosine similarity.
+        """
+        total, root = np.zeros(len(scores)), np.sqrt(found.supports[0].strength)
+        for source, support in zip(self._retrieval.sources, found.supports, strict=True):
+            if source.relates_items:
+                own = support.strength / root if support.likeness is None else support.likeness
+                total += own / own.max(initial=1e-9)
+        return np.lexsort((-scores, -total))
 
     def _named(self, items: I64, order: I64, k: int) -> tuple[I64, list[str]]:
         """Return the first k of the ordered candidates whose names are stored, and those names."""

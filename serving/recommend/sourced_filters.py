@@ -1,4 +1,4 @@
-"""Filter the candidates of the model kind `recommender`, and find more in a catalog if too few pass."""
+"""Filter the candidates of the model kind `recommender`, and find more in a catalog, by filter or by vector."""
 
 from __future__ import annotations
 
@@ -17,29 +17,49 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.vector_source import NearVectors
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.recommend.filters import AttributeFilter
 
 # The count that orders a scan, among HALF_LIVES_S: that of a day.
 _DAY = 2
+# Popularity is an item's bias in the catalog. This factor keeps its order, but hides it from a vector search.
+_TINY = 2.0**-40
+# The candidates of a vector search, in addition to the request's k.
+_NEAREST = 30
 
 
 class FilteredItems:
-    """Tests items against filters, and keeps a catalog of all items' attributes and popularity."""
+    """Tests items against filters, and keeps a catalog of all items' attributes, popularity and vectors."""
 
-    dim = 0
-
-    def __init__(self, predictor: Predictor) -> None:
+    def __init__(
+        self, predictor: Predictor, vectors: NearVectors | None, exact_up_to: int | None
+    ) -> None:
+        self._vectors = vectors
+        self.dim = 0 if vectors is None else sum(one.size for one in vectors.attributes)
         self._predictor, spec = predictor, predictor.spec
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
         self._unknown = np.full(spec.dense_width, np.nan, np.float32)
-        self.keeper = CatalogKeeper(predictor, None, self)
+        self.keeper = CatalogKeeper(predictor, exact_up_to, self)
 
     def of_items(self, fids: U64) -> ItemFactors:
         """Return the items' attributes, and a popularity that keeps its order while an item has no events."""
         rows = doubles(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
         scores = np.log2(rows[:, COUNTS + _DAY] + 1e-9) + rows[:, LATEST] / HALF_LIVES_S[_DAY]
-        return ItemFactors(scores.astype(np.float32)[:, None], self._attributes(fids))
+        factors = [(scores * _TINY).astype(np.float32)[:, None]]
+        if self._vectors is not None:
+            factors += self._vectors.vectors(identities(fids), self._predictor.pull)
+        return ItemFactors(np.hstack(factors), self._attributes(fids))
+
+    def nearest(self, requests: Requests, k: int, filters: Sequence[AttributeFilter]) -> I64:
+        """Return the identities of the items that pass the filters and are nearest to a request's history."""
+        query = self._vectors and self._vectors.query(requests, self._predictor.pull)
+        if query is None or not query.any():
+            return np.empty(0, np.int64)
+        # The history's own items are likely to be among the nearest.
+        count = _NEAREST + k + requests.items.shape[1]
+        return identities(self.keeper.search(query, count, filters))
 
     def pass_filters(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
         """Return a mask of the items whose newest attributes pass the filters."""
@@ -49,6 +69,7 @@ class FilteredItems:
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
         items = self.keeper.catalog.items
+        items = items._replace(tiles=np.ascontiguousarray(items.tiles[:, :1]))
         allowed = passes(filters, items.attributes, items.is_there)
         return identities(items.fids[items.best(np.empty(0, np.float32), count, allowed)])
 

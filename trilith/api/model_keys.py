@@ -131,10 +131,11 @@ def is_recommender(keys: Keys) -> bool:
 
 
 def _with_recommender_defaults(keys: Keys) -> Keys:
-    """Add the features of the user and the item, and make all other listed features attributes of the item."""
+    """Add the features of the user, item and guest, and make all other listed features attributes of the item."""
     model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
     entries = keys.get("features", [])
-    ids = list(dict.fromkeys(str(model[role]) for role in ("user", "item")))
+    roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
+    ids = list(dict.fromkeys(str(model[role]) for role in roles))
     listed = [one.get("name") for one in entries]
     defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
     features = [

@@ -1,0 +1,144 @@
+"""A recommender with other job keys, and with settings that change on a trained store."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+import trilith
+from tests.e2e.jobs import write_job
+from trilith.base.clock import SystemClock
+from trilith.base.errors import IncompatibleModelError
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.model.recommender.ranker import RANKER
+
+pytestmark = pytest.mark.system
+
+USER, ITEM, COOKIE = ({"name": name, "kind": "categorical"} for name in ("user", "item", "cookie"))
+SHELF = {"name": "shelf", "kind": "categorical", "attribute_of": "item"}
+MODEL = {"kind": "recommender", "user": "user", "item": "item", "history": 4, "neighbors": 8}
+# Each user has three successive items of a ring.
+WALKS = [(f"u{n}", 1 + (7 * n + step) % 20) for n in range(60) for step in range(3)]
+
+
+def write(folder, pairs, name="events.csv", first=0):
+    rows = [
+        f"{at},{user},{item},s{item % 2},,{1_700_000_000 + at}"
+        for at, (user, item) in enumerate(pairs, first)
+    ]
+    (folder / name).write_text("\n".join(["id,user,item,shelf,cookie,time", *rows, ""]))
+
+
+def trained(folder, reset=(), model=None, **changes):
+    keys = {
+        "source": {"format": "csv", "path": "events.csv"},
+        "event_time": {"column": "time", "unit": "s"},
+        "features": [USER, ITEM],
+        "model": MODEL | (model or {}),
+        "train": {"batch_size": 16, "shards": 2},
+        "store": {"url": "store"},
+    }
+    job = write_job(folder, **keys | changes)
+    plan = resolve(load_job(job), reset=reset)
+    with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+        run.run()
+    return trilith.load(job)
+
+
+def counts_of(model):
+    rows = model.embeddings("item").to_pylist()
+    return {int(row["id"]): row["weight"] for row in rows}
+
+
+def after(model, item):
+    best = model.recommend(session=[item], k=1)
+    return best.items[0], best.reasons[0]
+
+
+def test_repeated_events_count_once(tmp_path):
+    write(tmp_path, WALKS)
+    lines = (tmp_path / "events.csv").read_text().splitlines(keepends=True)
+    (tmp_path / "events.csv").write_text("".join([lines[0], *(2 * line for line in lines[1:])]))
+    source = {"format": "csv", "path": "events.csv", "unique": "id"}
+    model = trained(tmp_path, source=source, features=[USER, ITEM, SHELF])
+    assert counts_of(model) == Counter(item for _, item in WALKS)
+
+
+def test_stages_take_each_event_from_one_source(tmp_path):
+    write(tmp_path, WALKS[:120], "history.csv")
+    write(tmp_path, WALKS[90:], first=90)
+    model = trained(tmp_path, stages={"history": {"format": "csv", "path": "history.csv"}})
+    assert counts_of(model) == Counter(item for _, item in WALKS)
+    assert after(model, 5) == ("6", "after 5")
+
+
+def test_an_item_is_recommended_once_it_is_admitted_and_names_cannot_be_dropped(tmp_path):
+    write(tmp_path, [*WALKS, ("a", 77), ("b", 77), ("c", 77), ("d", 88)])
+    features = [
+        USER | {"keep_names": True},
+        ITEM | {"admission": {"after": 3}, "keep_names": False},
+    ]
+    items = trained(tmp_path, features=features).recommend(k=50).items
+    assert {*items} == {*map(str, range(1, 21)), "77"}
+
+
+def test_guests_expire_with_their_own_ttl(tmp_path):
+    def had(cookie):
+        return 20 - len(model.recommend(guest=cookie, k=50).items)
+
+    write(tmp_path, WALKS)
+    with (tmp_path / "events.csv").open("a") as file:
+        file.write(
+            "a,,1,,old,1700000200\n" + "b,u0,1,,,1700000210\n" * 16 + "c,,1,,new,1700005000\n"
+        )
+    model = trained(
+        tmp_path, model={"guest": "cookie"}, features=[USER, ITEM, COOKIE | {"ttl": "1h"}]
+    )
+    assert (had("old"), had("new"), len(model.recommend("u1", k=50).items)) == (0, 1, 17)
+
+
+def test_init_from_starts_with_the_other_jobs_state(tmp_path):
+    write(tmp_path, WALKS)
+    trained(tmp_path)
+    write(tmp_path, [("u0", 77)], "later.csv", first=500)
+    source = {"format": "csv", "path": "later.csv"}
+    model = trained(tmp_path, source=source, store={"url": "new"}, init_from={"store": "store"})
+    assert after(model, 5) == ("6", "after 5")
+    assert {*model.recommend("u0", k=50).items} == {*map(str, range(4, 21))}
+
+
+def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_path):
+    def ranker(model):
+        return model._engine("test").client.pull_dense()[RANKER]
+
+    write(tmp_path, WALKS)
+    before = trained(tmp_path)
+    later = trained(tmp_path, model={"guest": "cookie"}, features=[SHELF, COOKIE, USER, ITEM])
+    rows = {row.tobytes() for row in ranker(later)}
+    assert len(ranker(later)) == len(ranker(before)) + 3
+    assert rows >= {row.tobytes() for row in ranker(before)}
+    old, new = (one.recommend("u1") for one in (before, later))
+    assert new.items == old.items
+    np.testing.assert_allclose(new.scores, old.scores, rtol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "table"),
+    [("neighbors", 16, "@neighbors"), ("history", 9, "@users"), ("repeats", True, "@seen")],
+)
+def test_a_change_of_the_state_names_its_key_and_works_after_a_reset(tmp_path, key, value, table):
+    write(tmp_path, WALKS[:90])
+    trained(tmp_path)
+    write(tmp_path, WALKS)
+    with pytest.raises(IncompatibleModelError, match=f"set by model.{key}; .*--reset {table}"):
+        trained(tmp_path, model={key: value})
+    model = trained(tmp_path, [table], model={key: value})
+    assert counts_of(model) == Counter(item for _, item in WALKS)
+
+
+def test_repeats_can_be_turned_off(tmp_path):
+    write(tmp_path, WALKS)
+    assert "2" in trained(tmp_path, model={"repeats": True}).recommend("u0", k=50).items
+    assert {*trained(tmp_path).recommend("u0", k=50).items} == {*map(str, range(4, 21))}

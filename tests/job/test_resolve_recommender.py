@@ -1,0 +1,67 @@
+"""The keys that a recommender's job rejects."""
+
+import pytest
+
+from tests.e2e.jobs import write_job
+from trilith.job import load_job
+from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
+from trilith.job.planner import resolve
+
+USER, ITEM, COOKIE = ({"name": name, "kind": "categorical"} for name in ("user", "item", "cookie"))
+MODEL = {"kind": "recommender", "user": "user", "item": "item"}
+SOURCE = {"format": "csv", "path": "events.csv"}
+JOB = {
+    "source": SOURCE,
+    "event_time": {"column": "time", "unit": "s"},
+    "features": [USER, ITEM],
+    "model": MODEL,
+}
+SGD = {"kind": "sgd", "learning_rate": 0.1}
+REJECTED = [
+    ({"label": {"column": "y"}}, "label: .*use model.event and model.weights"),
+    ({"labels": [{"column": "y"}, {"column": "z"}]}, "labels: .*positive events alone"),
+    ({"negatives": {"keep": 0.5}}, "negatives: .*positive events alone"),
+    ({"explode": {"columns": ["item"]}}, "explode: .*positive events alone"),
+    ({"calibration": {}}, "calibration: .*positive events alone"),
+    ({"weight": {"column": "w"}}, "weight: .*model.weights"),
+    ({"statistics": "auto"}, "statistics: .*its own counts"),
+    ({"base": {"job": "other.yaml"}}, "base: .*no embeddings"),
+    ({"dense": {"optimizer": SGD}}, "dense.optimizer: .*no embeddings"),
+    ({"tables": {"default": {"optimizer": SGD}}}, "optimizer: .*no embeddings"),
+    ({"tables": {"default": {"initializer": {"kind": "zeros"}}}}, "initializer: .*no embeddings"),
+    ({"serve": {"uncertainty": True}}, "uncertainty: .*no embeddings"),
+    ({"serve": {"impressions": {}}}, "impressions: .*needs no log"),
+    ({"serve": {"parts": 2}}, "parts: .*all its state"),
+    ({"serve": {"recommend": {"item": "user"}}}, "item: .*must equal model.item"),
+    ({"train": {"initial_bias": 0}}, "initial_bias: .*no embeddings"),
+    ({"train": {"replay": 0.5}}, "replay: .*each event once"),
+    ({"train": {"passes": 2}}, "train.passes: .*each event once"),
+    ({"stages": {"history": SOURCE, "passes": 2}}, "stages.passes: .*each event once"),
+    ({"train": {"max_drift": "1h"}}, "max_drift: .*an event's future"),
+    ({"train": {"metrics": {"impression": "page"}}}, "impression: .*not a slate"),
+    ({"train": {"metrics": {"group_by": ["user"]}}}, "group_by: .*cannot be grouped"),
+    ({"event_time": None}, "event_time: .*records_per_s"),
+    ({"model": MODEL | {"event": "action"}}, "set both, or neither"),
+    ({"model": MODEL | {"weights": {"view": 1}}}, "set both, or neither"),
+    ({"model": MODEL | {"event": "action", "weights": {"view": -1}}}, "model.weights.view"),
+    ({"model": MODEL | {"event": "action", "weights": {"view": 0}}}, "weights: .*above 0"),
+    ({"model": MODEL | {"user": "usr"}}, "model.user: found usr.*did you mean"),
+    ({"model": MODEL | {"item": "user"}}, "model.item: .*must be different"),
+    ({"model": MODEL | {"guest": "cookie"}}, "model.guest: found cookie.*add"),
+    ({"model": MODEL | {"guest": "user"}}, "model.guest: .*different feature"),
+    ({"features": [USER, ITEM | {"kind": "multi_valued"}]}, "model.item: .*not a categorical"),
+    ({"features": [USER, ITEM, COOKIE]}, "attribute_of: item, or leave cookie out"),
+    ({"features": [USER, ITEM, COOKIE | {"attribute_of": "user"}]}, "leave cookie out"),
+    ({"features": [USER | {"learning_rate": 0.1}, ITEM]}, "leave learning_rate out"),
+    ({"features": [USER | {"slot": 9}, ITEM]}, "leave slot out"),
+    ({"features": [USER | {"table": "own"}, ITEM]}, "leave table out"),
+    ({"features": [USER | {"in_requests": "1"}, ITEM]}, "leave in_requests out"),
+    ({"features": [USER | {"admission": {"after": 2}}, ITEM]}, "admission: .*only to items"),
+]
+
+
+@pytest.mark.parametrize(("changes", "message"), REJECTED, ids=[one for _, one in REJECTED])
+def test_a_key_that_does_not_fit_is_rejected_with_a_reason(tmp_path, changes, message):
+    with pytest.raises(JobFileError, match=message):
+        resolve(load_job(write_job(tmp_path, **JOB | changes)), source=NoSource())
