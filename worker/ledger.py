@@ -153,7 +153,9 @@ class Ledger:
 
     def check_usable(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""
-        self._usability.check(has_ended=has_ended, has_learned=self.examples > 0)
+        self._usability.check(
+            has_ended=has_ended, has_learned=self.examples + self.catalog_updates > 0
+        )
 
     def groups_of(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
         """Return the columns that metrics are grouped by. Raises MetricsError if a column is missing."""
@@ -202,12 +204,12 @@ class Ledger:
                 self._observer.observe(batch, probabilities, learned.gradients)
         self._record_times(batch.event_ts_us)
         self.retimed += prepared.retimed
-        self.examples += batch.size
-        if not self._metrics.spec.has_labels:
-            self.catalog_updates += int(np.count_nonzero(batch.labels == 0))
+        updates = 0 if self._metrics.spec.has_labels else int(np.count_nonzero(batch.labels == 0))
+        self.examples += batch.size - updates
+        self.catalog_updates += updates
         if self._on_batch is not None:
             self._on_batch(records, batch, probabilities)
-        return batch.size
+        return batch.size - updates
 
     def _observe_events(self, batch: Batch, weights: F32) -> None:
         """Show the guard the features of a recommender's events, without catalog updates and with no labels."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 # The budget, in units of the cost of training on one example: a share of all examples, and an allowance that
 # grows with the square root of the first examples, so that a short run has a sample too.
-_SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 200, 50_000
+_SHARE, _ALLOWANCE, _FIRST_EXAMPLES = 0.04, 400, 10_000
 # The costs, in that unit, of computing or scoring an item, and the fixed costs of a request and a round.
 _PER_ITEM, _PER_REQUEST, _PER_ROUND = 0.2, 150, 600
 _LEAST_REQUESTS, _MOST_REQUESTS = 8, 64
@@ -152,7 +152,6 @@ class RetrievalSampler:
     def __init__(self, recommender: Recommends, k: int) -> None:
         self._recommender, self._k = recommender, k
         self._items = SeenItems(k)
-        self._per_request = _PER_REQUEST + _PER_ITEM * self._recommender.shortlist
         self._examples, self._spent = 0, 0.0
         # The positive examples since the last round of requests, which the next round stands for.
         self._events = 0
@@ -165,6 +164,8 @@ class RetrievalSampler:
     def sample(self, prepared: Prepared, client: RoutingClient) -> RetrievalSample | None:
         """Observe a batch that is about to be trained on, and return its sample if it has one."""
         batch, size = prepared.batch, prepared.batch.size - prepared.replayed
+        for fids in () if prepared.updates is None else prepared.updates.items.values():
+            self._items.add(fids, np.zeros(len(fids), np.bool_))
         if not size or batch.labels is None:
             return None
         items = batch.columns[self._recommender.item].fids[:size]
@@ -179,6 +180,10 @@ class RetrievalSampler:
             found = self._requested(prepared, client, rows, requests) if len(rows) else None
         self._items.add(items, positive)
         return found
+
+    @property
+    def _per_request(self) -> float:
+        return _PER_REQUEST + _PER_ITEM * min(self._recommender.shortlist, len(self._items))
 
     def _affordable(self) -> int:
         """Return the size of a round of requests, or 0 if the budget does not allow one yet."""

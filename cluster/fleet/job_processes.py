@@ -15,7 +15,6 @@ from trilith.ingest.stream.events import ReadFailures
 from trilith.job.stream import open_stream as stream_of_plan
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.serving.recommend.in_training import TrainingRecommender
-from trilith.serving.recommend.recommender import shortlist_size
 from trilith.serving.replica_process import ReplicaProcess
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.sharded.part import Part
@@ -110,9 +109,8 @@ def _make_recommender(plan: Plan) -> Callable[[], TrainingRecommender] | None:
     settings, features = plan.serve.recommend, plan.examples.features
     if settings is None or not plan.train.metrics.has_labels:
         return None
-    shortlist = shortlist_size(settings, features)
     return partial(
-        TrainingRecommender, features, plan.make_model, plan.shards, shortlist, SystemClock()
+        TrainingRecommender, features, plan.make_model, plan.shards, settings, SystemClock()
     )
 
 

@@ -12,9 +12,12 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import Cross
 from trilith.model.features.history import History
 from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.retrieval_logs import HadItems
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.factors import Factoriser
+from trilith.serving.recommend.filters import availability, passes
 from trilith.serving.recommend.keeper import are_items
+from trilith.serving.recommend.recommender import shortlist_size
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.weights import ModelWeights
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.shard_spec import ShardSpec
+    from trilith.serving.config import RecommendSettings
 
 # The most examples that the model computes at once.
 _CHUNK = 2_048
@@ -55,10 +59,12 @@ class TrainingRecommender:
         spec: FeatureSpec,
         make_model: Callable[[], Model],
         shards: Sequence[ShardSpec],
-        shortlist: int,
+        settings: RecommendSettings,
         clock: Clock,
     ) -> None:
-        self._spec, self._weights, self.shortlist = spec, _PulledWeights(), shortlist
+        self._spec, self._weights = spec, _PulledWeights()
+        self.shortlist = shortlist_size(settings, spec)
+        self._available, self._had = availability(settings, spec), HadItems.of(spec)
         replica = replica_of(shards, clock)  # stays empty
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = Factoriser(self._predictor)
@@ -84,16 +90,11 @@ class TrainingRecommender:
         if slates is not None:
             self._varying |= self._varying_in(batch, slates)
         contexts = self._without_item(select(batch, rows))
-        seen = [one.name for one in self._spec.with_fids if one.target == self.item]
-        excluded = [
-            np.concatenate([items[:0], *(contexts.columns[one].take(row).fids for one in seen)])
-            for row in np.arange(len(rows))[:, None]
-        ]
+        excluded = [self._excluded(contexts, row) for row in range(len(rows))]
         top, items = np.zeros((len(rows), k), np.uint64), items[are_items(items, self._weights)]
         if not len(items):
             return top, excluded, items
-        chunks = (items[at : at + _CHUNK] for at in range(0, len(items), _CHUNK))
-        factors = np.concatenate([self._factoriser.of_items(one).factors for one in chunks])
+        items, factors = self._factors(items)
         plain = self._completed(contexts, np.arange(len(rows) + 1))
         for row, had in enumerate(excluded):
             user = self._factoriser.user_vector(select(plain, np.array([row])))
@@ -104,6 +105,24 @@ class TrainingRecommender:
                 best = listed[_best(self._scores(contexts, row, listed), k)]
                 top[row, : len(best)] = best
         return top, excluded, items
+
+    def _excluded(self, contexts: Batch, row: int) -> U64:
+        """Return the items that the user of one request has had."""
+        seen = (one.name for one in self._spec.with_fids if one.target == self.item)
+        found = [contexts.columns[name].take(np.array([row])).fids for name in seen]
+        if self._had is not None:
+            found.append(self._had.of_user(contexts, row, self._predictor.pull))
+        return np.unique(np.concatenate([np.empty(0, np.uint64), *found]))
+
+    def _factors(self, items: U64) -> tuple[U64, F32]:
+        """Return the items that are not withdrawn, and their retrieval factors."""
+        factors, masks = [], []
+        for at in range(0, len(items), _CHUNK):
+            found = self._factoriser.of_items(items[at : at + _CHUNK])
+            every = np.ones(len(found.factors), np.bool_)
+            masks.append(passes(self._available, found.attributes, every))
+            factors.append(found.factors[masks[-1]])
+        return items[np.concatenate(masks)], np.concatenate(factors)
 
     def _scores(self, contexts: Batch, row: int, items: U64) -> F32:
         """Return the full model's score of each item in one context."""

@@ -1,6 +1,7 @@
 """Top-k metrics of whole jobs, and what the commands show or reject for a recommender."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -75,6 +76,22 @@ def test_a_feature_of_the_clicked_item_does_not_reveal_it(tmp_path, monkeypatch)
     keys = CROSSED | {"features": features, "negatives": negatives}
     found, _ = trained(job_of(tmp_path, keys, is_random=True))
     assert found.hit_rate == pytest.approx(1 / 6, abs=0.08)
+
+
+def test_withdrawn_items_are_misses(tmp_path):
+    # The top 100 has every available item. Even items get the shelf 0, which withdraws them.
+    shelf = {"name": "shelf", "kind": "numeric", "attribute_of": "item"}
+    keys = CROSSED | {
+        "features": [*CROSSED["features"], shelf],
+        "negatives": {"draw": {"per_record": 2, "columns": ["item", "shelf"]}},
+        "serve": {"recommend": {"item": "item", "available": "shelf"}},
+        "train": {"batch_size": 60, "metrics": {"ndcg_at": 100}},
+    }
+    job = job_of(tmp_path, keys)
+    log = tmp_path / "part-0.csv"
+    log.write_text(re.sub(r",(\d*[02468]),\d+,", r",\1,0,", log.read_text()))
+    found, _ = trained(job)
+    assert found.hit_rate == pytest.approx(0.5, abs=0.2)
 
 
 def test_sampling_is_reproducible_and_does_not_change_the_model(tmp_path, monkeypatch):
