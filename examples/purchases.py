@@ -1,4 +1,4 @@
-"""Write the synthetic log of a small shop to purchases.csv: python examples/purchases.py"""
+"""Write the synthetic log of a small shop to examples/data/purchases.csv: python examples/purchases.py"""
 
 import csv
 import random
@@ -17,7 +17,7 @@ CATALOG = {
 
 
 def main() -> None:
-    """Write about 20,000 purchases by 4,000 customers, over 60 days."""
+    """Write about 22,000 purchases by 4,000 customers, over eight weeks."""
     rng, start = random.Random(1), datetime(2025, 3, 1, tzinfo=UTC)  # noqa: S311
     products = {category: names.split() for category, names in CATALOG.items()}
     prices = {name: rng.randrange(5, 120) - 0.01 for own in products.values() for name in own}
@@ -34,8 +34,8 @@ def main() -> None:
                     )
                 time += timedelta(seconds=rng.randrange(86_400))
                 place += rng.choice((1, 1, 1, 2, 3))
-    with Path("purchases.csv").open("w", newline="") as file:
-        csv.writer(file).writerows(
+    with (Path(__file__).parent / "data" / "purchases.csv").open("w", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows(
             [("time", "customer", "product", "category", "price"), *sorted(rows)]
         )
 

@@ -1,9 +1,10 @@
 """Test claims from papers, and compare Trilith with other tools. The results are in docs/reference/evidence.md.
 
-    python -m experiments all                 run everything, in about half an hour on 2 cores
+    python -m experiments all                 run everything, in about 45 minutes on 2 cores
     python -m experiments collisions sync     run these experiments, in a few minutes each
     python -m experiments admission --full    use full datasets and more seeds
     python -m experiments all --docs          also update docs/reference/evidence.md
+    python -m experiments recommend --only globo rules trilith    select logs and methods
 
 Each experiment writes NAME.md, NAME.json and NAME.png. Install the `experiments` extra, and set TRILITH_DATA to the public datasets.
 If an experiment fails, the others still run, and the exit code is 1.
@@ -18,13 +19,14 @@ import traceback
 from importlib import import_module
 from pathlib import Path
 
-from experiments.finding import Effort, as_json, as_markdown, with_tables, write
+from experiments.finding import Effort, UnknownPartError, as_json, as_markdown, with_tables, write
 
 # Modules with find(effort) -> Finding.
 CLAIMS = {
     "river": "comparison with River on MovieLens 100K, in time order",
     "folds": "comparison with Surprise on random folds of MovieLens 100K",
     "nightly": "LightGBM and CatBoost with real-time counters, retrained each night",
+    "recommend": "top-10 recommendations versus popularity, item-to-item rules, ALS, EASE and SASRec",
     "bars": "the BARS protocol on the first records of Criteo and Avazu",
     "collisions": "collision-free versus hashed embeddings (Monolith, figure 7)",
     "sync": "AUC by sync interval (Monolith, table 2)",
@@ -64,6 +66,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--seeds", type=int, metavar="N", help="number of seeds, at least 2 (default: 5)"
     )
+    parser.add_argument(
+        "--only", nargs="+", default=[], metavar="PART", help="logs and methods of recommend to run"
+    )
     parser.add_argument("--out", type=Path, default=Path("runs/experiments"), metavar="FOLDER")
     parser.add_argument(
         "--docs", action="store_true", help=f"also write to docs/reference/{PAGE.name}"
@@ -90,11 +95,15 @@ def main(*names: str) -> None:
     given = parser.parse_args([*names, *sys.argv[1:]])
     if given.seeds is not None and given.seeds < 2:
         parser.error("--seeds must be at least 2 to compute a confidence interval")
+    if given.only and (given.names != ["recommend"] or given.docs):
+        parser.error("--only applies to the experiment recommend alone, and without --docs")
     effort = Effort(range(0), "full" if given.full else "quick" if given.quick else "usual")
-    effort = Effort(range(1, 1 + (given.seeds or effort.of(2, 5, 10))), effort.size)
+    seeds = range(1, 1 + (given.seeds or effort.of(2, 5, 10)))
+    effort = Effort(seeds, effort.size, tuple(given.only), given.out / "cache")
     options = effort.of(" --quick", "", " --full") + (
         f" --seeds {given.seeds}" if given.seeds else ""
     )
+    options += f" --only {' '.join(given.only)}" if given.only else ""
     ends = []
     for name in CLAIMS if "all" in given.names else given.names:
         began_s, end = time.monotonic(), "done"
@@ -102,7 +111,7 @@ def main(*names: str) -> None:
             run(name, effort, f"{parser.prog} {name}{options}", given.out, docs=given.docs)
         except ModuleNotFoundError as error:
             end = f"needs {error.name}; pip install '.[experiments]'"
-        except FileNotFoundError as error:
+        except (FileNotFoundError, UnknownPartError) as error:
             end = str(error)
         except Exception as error:  # noqa: BLE001  # it is told, and the others still run
             traceback.print_exc()

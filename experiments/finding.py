@@ -7,6 +7,7 @@ import re
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import numpy as np
@@ -16,7 +17,6 @@ from trilith.base.machine import available_cpus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
-    from pathlib import Path
 
     import numpy.typing as npt
 
@@ -24,12 +24,21 @@ T = TypeVar("T")
 Size = Literal["quick", "usual", "full"]
 
 
+class UnknownPartError(ValueError):
+    """`--only` names a part that the experiment does not have."""
+
+
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """How much is run. quick: to see that it works."""
+    """How much is run. The size quick only shows that an experiment works.
+
+    only: The parts to run, or empty for all. cache: The folder for results that a later run may reuse.
+    """
 
     seeds: range
     size: Size = "usual"
+    only: tuple[str, ...] = ()
+    cache: Path = Path("runs/experiments/cache")
 
     def of(self, quick: T, usual: T, full: T) -> T:
         """The one for this size."""

@@ -141,6 +141,8 @@ def test_the_examples_of_a_page_run(
                         )
             else:
                 printed = _ROW.findall(run(with_free_ports(subject), servers, monkeypatch))
+                if subject.startswith("trilith init") and (job := Path("job.yaml")).exists():
+                    job.write_text(with_free_ports(job.read_text()))
                 for name, shown in _ROW.findall(text):
                     # The last digit may differ on another CPU.
                     values = [float(value) for other, value in printed if other == name]

@@ -164,7 +164,7 @@ def test_a_closed_loop_trains_on_feedback(job):
 
 def test_a_recommender_trains_on_its_log_and_then_on_events():
     runpy.run_path("examples/purchases.py", run_name="__main__")
-    lines = Path("purchases.csv").read_text().splitlines()[:2_001]
+    lines = Path("examples/data/purchases.csv").read_text().splitlines()[:2_001]
     Path("purchases.csv").write_text("\n".join(lines))
     report = json.loads(run("init", "purchases.csv", "--online", "--json").stdout)
     assert report["job"]["model"]["kind"] == "recommender"
