@@ -14,13 +14,11 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 
-# The job keys that determine a state table's width or existence, if its features do not.
+# The job keys that determine a state table's width, if its features do not.
 _SET_BY = {
     "@neighbors": "model.neighbors",
     "@users": "model.history",
-    "@logins": "model.history and model.guest",
-    "@seen": "model.repeats",
-    "@trails": "model.repeats and model.guest",
+    "@logins": "model.history",
 }
 
 
@@ -50,10 +48,10 @@ def differences(
     for name, table in sorted(stored.tables.items()):
         if name in reset or name_tables_in([name]):  # see names_dropped()
             continue
-        hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
         if name not in job.tables:
-            found.append(f"table {name} is in the store, not in the job{hint}")
+            found.append(f"table {name} is in the store, not in the job")
             continue
+        hint = f" (set by {_SET_BY[name]}; to empty it: --reset {name})" if name in _SET_BY else ""
         found += [
             f"table {name}: {how}{hint}"
             for how in _table_differences(migrated(name, table), job.tables[name])

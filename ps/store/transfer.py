@@ -30,6 +30,11 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.manifest import Manifest
 
+_ONLY_THE_RANKER = (
+    "of a recommender, only the ranker is copied; lists, histories and attributes are rebuilt from the "
+    "new job's stream, so include past events in it"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class TransferDifferences:
@@ -37,7 +42,7 @@ class TransferDifferences:
 
     left_out: Stored parts that the job does not have. afresh: Parts that the job resets, with the reasons.
     new_state: Tables and dense variables whose weights are copied, but whose optimizer differs.
-    changed: Messages about slots whose rows are copied although their TTL or admission differs.
+    changed: Messages about slots whose rows are copied although their TTL or admission differs, and other notes.
     """
 
     left_out: tuple[str, ...] = ()
@@ -107,11 +112,12 @@ def transfer_differences(
             )
             afresh[name] = f"its inputs or its shape have changed: {shapes}"
     done = {*reset, *left_out, *afresh}
+    notes = (_ONLY_THE_RANKER,) if "@neighbors" in stored.state_tables else ()
     return TransferDifferences(
         tuple(name for name in dict.fromkeys(left_out) if name not in reset),
         {name: how for name, how in afresh.items() if name not in reset},
         _with_new_state(stored, job, done),
-        _changed_slots(stored, job, rows_reset(stored, done)),
+        _changed_slots(stored, job, rows_reset(stored, done)) + notes,
     )
 
 

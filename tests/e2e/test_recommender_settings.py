@@ -13,6 +13,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.model.recommender.ranker import RANKER
+from trilith.ps.store.resume import ResumeSpec
 
 pytestmark = pytest.mark.system
 
@@ -41,8 +42,8 @@ def trained(folder, reset=(), model=None, **changes):
         "store": {"url": "store"},
     }
     job = write_job(folder, **keys | changes)
-    plan = resolve(load_job(job), reset=reset)
-    with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+    plan, resume = resolve(load_job(job)), ResumeSpec(None, tuple(reset))
+    with LocalRun(plan, clock=SystemClock(), serve=False, resume_from=resume) as run:
         run.run()
     return trilith.load(job)
 
@@ -99,20 +100,23 @@ def test_guests_expire_with_their_own_ttl(tmp_path):
     assert (had("old"), had("new"), len(model.recommend("u1", k=50).items)) == (0, 1, 17)
 
 
-def test_init_from_starts_with_the_other_jobs_state(tmp_path):
+def ranker(model):
+    return model._engine("test").client.pull_dense()[RANKER]
+
+
+def test_init_from_copies_the_ranker_and_reports_that_the_state_is_rebuilt(tmp_path, caplog):
     write(tmp_path, WALKS)
-    trained(tmp_path)
-    write(tmp_path, [("u0", 77)], "later.csv", first=500)
+    before = trained(tmp_path)
+    write(tmp_path, [("", 1), ("", 77)], "later.csv", first=500)
     source = {"format": "csv", "path": "later.csv"}
-    model = trained(tmp_path, source=source, store={"url": "new"}, init_from={"store": "store"})
-    assert after(model, 5) == ("6", "after 5")
-    assert {*model.recommend("u0", k=50).items} == {*map(str, range(4, 21))}
+    with caplog.at_level("INFO"):
+        model = trained(tmp_path, source=source, store={"url": "new"}, init_from={"store": "store"})
+    assert "only the ranker is copied" in caplog.text
+    assert ranker(model).tobytes() == ranker(before).tobytes()
+    assert {*model.recommend("u0").items} == {"1", "77"}
 
 
 def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_path):
-    def ranker(model):
-        return model._engine("test").client.pull_dense()[RANKER]
-
     write(tmp_path, WALKS)
     before = trained(tmp_path)
     later = trained(tmp_path, model={"guest": "cookie"}, features=[SHELF, COOKIE, USER, ITEM])
@@ -121,12 +125,12 @@ def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_pat
     assert rows >= {row.tobytes() for row in ranker(before)}
     old, new = (one.recommend("u1") for one in (before, later))
     assert new.items == old.items
-    np.testing.assert_allclose(new.scores, old.scores, rtol=1e-4)
+    np.testing.assert_allclose(new.probabilities, old.probabilities, rtol=1e-4)
 
 
 @pytest.mark.parametrize(
     ("key", "value", "table"),
-    [("neighbors", 16, "@neighbors"), ("history", 9, "@users"), ("repeats", True, "@seen")],
+    [("neighbors", 16, "@neighbors"), ("history", 9, "@users")],
 )
 def test_a_change_of_the_state_names_its_key_and_works_after_a_reset(tmp_path, key, value, table):
     write(tmp_path, WALKS[:90])
@@ -138,7 +142,9 @@ def test_a_change_of_the_state_names_its_key_and_works_after_a_reset(tmp_path, k
     assert counts_of(model) == Counter(item for _, item in WALKS)
 
 
-def test_repeats_can_be_turned_off(tmp_path):
+def test_repeats_can_be_turned_on_and_off(tmp_path):
+    write(tmp_path, WALKS[:90])
+    trained(tmp_path)
     write(tmp_path, WALKS)
     assert "2" in trained(tmp_path, model={"repeats": True}).recommend("u0", k=50).items
     assert {*trained(tmp_path).recommend("u0", k=50).items} == {*map(str, range(4, 21))}
