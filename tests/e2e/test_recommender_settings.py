@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 import trilith
+from tests.conditions import until
 from tests.e2e.jobs import write_job
+from tests.e2e.serving import serving
 from trilith.base.clock import SystemClock
 from trilith.base.errors import IncompatibleModelError
 from trilith.cluster.fleet.local.run import LocalRun
@@ -14,6 +16,7 @@ from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.model.recommender.ranker import RANKER
 from trilith.ps.store.resume import ResumeSpec
+from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system
 
@@ -32,7 +35,7 @@ def write(folder, pairs, name="events.csv", first=0):
     (folder / name).write_text("\n".join(["id,user,item,shelf,cookie,time", *rows, ""]))
 
 
-def trained(folder, reset=(), model=None, **changes):
+def job_of(folder, model, **changes):
     keys = {
         "source": {"format": "csv", "path": "events.csv"},
         "event_time": {"column": "time", "unit": "s"},
@@ -41,9 +44,13 @@ def trained(folder, reset=(), model=None, **changes):
         "train": {"batch_size": 16, "shards": 2},
         "store": {"url": "store"},
     }
-    job = write_job(folder, **keys | changes)
+    return write_job(folder, **keys | changes)
+
+
+def trained(folder, reset=(), model=None, notify=None, **changes):
+    job = job_of(folder, model, **changes)
     plan, resume = resolve(load_job(job)), ResumeSpec(None, tuple(reset))
-    with LocalRun(plan, clock=SystemClock(), serve=False, resume_from=resume) as run:
+    with LocalRun(plan, clock=SystemClock(), serve=False, resume_from=resume, notify=notify) as run:
         run.run()
     return trilith.load(job)
 
@@ -94,9 +101,8 @@ def test_guests_expire_with_their_own_ttl(tmp_path):
         file.write(
             "a,,1,,old,1700000200\n" + "b,u0,1,,,1700000210\n" * 16 + "c,,1,,new,1700005000\n"
         )
-    model = trained(
-        tmp_path, model={"guest": "cookie"}, features=[USER, ITEM, COOKIE | {"ttl": "1h"}]
-    )
+    features, train = [USER, ITEM, COOKIE | {"ttl": "1h"}], {"batch_size": 4, "max_jump": None}
+    model = trained(tmp_path, model={"guest": "cookie"}, features=features, train=train)
     assert (had("old"), had("new"), len(model.recommend("u1", k=50).items)) == (0, 1, 17)
 
 
@@ -104,14 +110,14 @@ def ranker(model):
     return model._engine("test").client.pull_dense()[RANKER]
 
 
-def test_init_from_copies_the_ranker_and_reports_that_the_state_is_rebuilt(tmp_path, caplog):
+def test_init_from_copies_the_ranker_and_reports_that_the_state_is_rebuilt(tmp_path):
     write(tmp_path, WALKS)
     before = trained(tmp_path)
     write(tmp_path, [("", 1), ("", 77)], "later.csv", first=500)
     source = {"format": "csv", "path": "later.csv"}
-    with caplog.at_level("INFO"):
-        model = trained(tmp_path, source=source, store={"url": "new"}, init_from={"store": "store"})
-    assert "only the ranker is copied" in caplog.text
+    notes, stores = [], {"store": {"url": "new"}, "init_from": {"store": "store"}}
+    model = trained(tmp_path, notify=notes.append, source=source, **stores)
+    assert "only the ranker is copied" in str(notes)
     assert ranker(model).tobytes() == ranker(before).tobytes()
     assert {*model.recommend("u0").items} == {"1", "77"}
 
@@ -148,3 +154,29 @@ def test_repeats_can_be_turned_on_and_off(tmp_path):
     write(tmp_path, WALKS)
     assert "2" in trained(tmp_path, model={"repeats": True}).recommend("u0", k=50).items
     assert {*trained(tmp_path).recommend("u0", k=50).items} == {*map(str, range(4, 21))}
+
+
+def test_a_server_uses_guest_ids_and_finds_new_items_by_vector_and_by_shelf(tmp_path):
+    looks = np.random.default_rng(0).normal(size=(21, 8))
+    looks = np.vstack([looks, looks[5] + 0.01])
+    rows = [(user, "", item) for user, item in WALKS] + [("", "c", 5), ("", "", 21)]
+    lines = [
+        f"{user},{cookie},{item},s{item % 16},{' '.join(map(str, looks[item]))},{1_700_000_000 + at}"
+        for at, (user, cookie, item) in enumerate(rows)
+    ]
+    (tmp_path / "events.csv").write_text(
+        "\n".join(["user,cookie,item,shelf,look,time", *lines, ""])
+    )
+    look = {"name": "look", "kind": "vector", "size": 8, "attribute_of": "item"}
+    job = job_of(tmp_path, {"guest": "cookie"}, features=[USER, COOKIE, ITEM, SHELF, look])
+    with (
+        serving(resolve(load_job(job))) as run,
+        PredictClient(run.addresses, timeout_s=60.0) as client,
+    ):
+        until(lambda: "21" in client.recommend({}, 50).items)
+        assert client.similar(["21"], 1).reasons == ("similar to 21",)
+        assert client.similar(["21"], 1).items == ("5",)
+        assert client.similar(["5"], 1).items == ("21",)
+        best = client.recommend({"cookie": "c"}, 50)
+        reasons = dict(zip(best.items, best.reasons, strict=True))
+        assert (reasons["6"], reasons["21"], "5" in reasons) == ("after 5", "similar to 5", False)
