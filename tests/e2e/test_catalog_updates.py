@@ -7,6 +7,7 @@ import pytest
 
 import trilith
 from tests.conditions import until
+from tests.e2e.exported import export, exported_predict
 from tests.e2e.shop import FIRST_S, ITEM, LOOK, PRICE, USER, query, shop_job, stored, train
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
@@ -147,6 +148,9 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     predictor = stored(job).predictor(SystemClock())
     found = predictor.predict(query(predictor, {}, [{"item": "a"}, {"item": "a", "tags": [5]}]))
     assert found.known.columns()["tags as served"].to_pylist() == [[3], [5]]
+    assert export(job, "--format", "onnx", "--job", job).exit_code == 0
+    exported = exported_predict(job)([{"item": "a", "tags as served": [one]} for one in (3, 5)])
+    np.testing.assert_allclose(exported[:, 0], found.probabilities, atol=1e-6)
 
 
 def test_repeats_do_not_push_other_items_out_of_the_excluded(tmp_path) -> None:
