@@ -57,7 +57,7 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     rows, state = {}, {}
     for table in shard.spec.tables:
         own = fids[table.name]
-        zeros = np.zeros((own.size, table.width), np.float32)
+        zeros = np.zeros((own.size, table.update_width), np.float32)
         if table.is_state:
             state[table.name] = StateUpdate(own, zeros)
         else:

@@ -37,7 +37,7 @@ def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
 
 def check_update(spec: TableSpec, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
-    shape = (as_fids(update.fids).size, getattr(spec.rule, "entry_width", spec.width))
+    shape = (as_fids(update.fids).size, spec.update_width)
     if not spec.is_state:
         if update.rows.shape != (shape[0], 0):
             raise ShapeError(

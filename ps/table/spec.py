@@ -100,6 +100,11 @@ class TableSpec:
             )
 
     @property
+    def update_width(self) -> int:
+        """The width of a pushed update: that of an entry if the rule is an EntryRule, and otherwise of a row."""
+        return int(getattr(self.rule, "entry_width", self.width))
+
+    @property
     def is_state(self) -> bool:
         """Whether this is a state table, whose rows are updated by a merge rule rather than by an optimizer."""
         return isinstance(self.rule, MergeRule)
