@@ -88,6 +88,9 @@ def init(
     user: Annotated[
         str | None, _option("--user", "COLUMN", "The ID of the user or the session.", _RECOMMENDER)
     ] = None,
+    guest: Annotated[
+        str | None, _option("--guest", "COLUMN", "A visitor's ID before login.", _RECOMMENDER)
+    ] = None,
     event: Annotated[
         str | None, _option("--event", "COLUMN", "The type of each event, or none.", _RECOMMENDER)
     ] = None,
@@ -179,6 +182,7 @@ def init(
         model=model,
         item=item,
         user=user,
+        guest=guest,
         event=event,
         weights=dict(map(_weight, weight or ())),
         repeats=repeats,

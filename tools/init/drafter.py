@@ -52,13 +52,14 @@ class Options:
     model: str | None = None
     item: str | None = None
     user: str | None = None
+    guest: str | None = None
     event: str | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     repeats: bool | None = None
 
     @property
     def wants_recommender(self) -> bool:
-        given = self.user, self.event, self.weights or None, self.repeats
+        given = self.user, self.guest, self.event, self.weights or None, self.repeats
         return self.model == RECOMMENDER or any(one is not None for one in given)
 
     @property

@@ -22,7 +22,7 @@ from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.features import Feature, infer_feature, why_useless
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.event_time import Times
@@ -39,6 +39,7 @@ _ROLES = {
         vocabulary("artist album app hotel venue restaurant place page url document doc title"),
     ),
 }
+_GUEST_WORDS = vocabulary("anonymous anonymousid anon guest cookie pseudo visitor")
 _ID_ENDINGS = ID_WORDS | vocabulary("no nr number idx")
 _NAME_ENDINGS = vocabulary("name title description url session")
 _EVENT_WORDS = vocabulary("event action behavior behaviour interaction activity")
@@ -47,7 +48,12 @@ _WEIGHTS = (
     (0, vocabulary("remove removed delete dislike unlike skip skipped return returned refund")),
     (0, vocabulary("cancel canceled cancelled impression shown update catalog")),
     (1, vocabulary("view viewed views pageview pv click clicked detail open play read watch")),
-    (3, vocabulary("cart addtocart basket wishlist fav favorite like liked save share checkout")),
+    (
+        3,
+        vocabulary(
+            "cart addtocart added basket wishlist fav favorite like liked save share checkout"
+        ),
+    ),
     (5, vocabulary("purchase purchased buy bought order ordered transaction booking download")),
 )
 _MOST_TYPES = 200
@@ -63,7 +69,7 @@ class RecommenderDrafter(Drafter):
         if self._options.wants_label:
             raise InitError(
                 "a recommender has no label: leave out either --label, --positive-if, --loss and other "
-                "kinds of --model, or --model recommender, --user, --event, --weight and --repeats"
+                "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
             )
         user, item = self._ids(are_named=are_named)
         self._times = {k: one for k, one in self._times.items() if one.column not in (user, item)}
@@ -76,12 +82,17 @@ class RecommenderDrafter(Drafter):
         model |= {"user": features[0].entry["name"], "item": features[1].entry["name"]}
         model["repeats"] = self._repeats(user, item, time)
         used = [user, item, *([] if time is None else [time.column])]
+        has_id = user.present
+        if (guest := self._guest(user, used)) is not None:
+            features.append(_id_feature(guest, "guest"))
+            model["guest"], has_id = features[-1].entry["name"], has_id | guest.present
+            used.append(guest)
         if (event := self._event_column(used)) is not None:
             model |= {"event": event.name, "weights": self._weights(event, user)}
             used.append(event)
         features += self._attributes(user, item, model["item"], used)
         self._tolerate(1 - item.present.mean(), "item")
-        if (anonymous := 1 - user.present.mean()) > 0.01:
+        if (anonymous := 1 - has_id.mean()) > 0.01:
             self._notes.append(
                 f"{anonymous:.0%} of records have no {user.name}, and only update the item's attributes"
             )
@@ -102,12 +113,7 @@ class RecommenderDrafter(Drafter):
         for role, one in found.items():
             if one.is_typed_list or one.is_nested or not one.values:
                 raise InitError(f"--{role}: {one.name} must hold one ID in each record")
-        dropped = {self._named(name, "--drop") for name in self._options.drop}
-        free = [
-            one
-            for one in self._columns.values()
-            if one.name not in dropped and one not in found.values() and _may_be_id(one)
-        ]
+        free = [one for one in self._free(found.values()) if _may_be_id(one)]
         for role, groups in _ROLES.items():
             if role not in found and (best := _best_named(free, groups)):
                 found[role] = best
@@ -138,6 +144,23 @@ class RecommenderDrafter(Drafter):
             )
         return found["user"], found["item"]
 
+    def _guest(self, user: Profile, used: Sequence[Profile]) -> Profile | None:
+        """Return the column that identifies a visitor in the records without a user, if there is one."""
+        if (name := self._options.guest) is not None:
+            column = find_column(self._columns, name, "--guest")
+            if column in used:
+                raise InitError(f"--guest: {column.name} is already the user, the item or the time")
+            return column
+        free = [one for one in self._free(used) if (one.present & ~user.present).mean() > 0.01]
+        return _best_named(list(filter(_may_be_id, free)), [_GUEST_WORDS])
+
+    def _free(self, used: Collection[Profile]) -> list[Profile]:
+        """Return the columns that are neither used nor dropped."""
+        dropped = {self._named(name, "--drop") for name in self._options.drop}
+        return [
+            one for one in self._columns.values() if one not in used and one.name not in dropped
+        ]
+
     def _repeats(self, user: Profile, item: Profile, time: Times | None) -> bool:
         if self._options.repeats is not None:
             self._reasons["model.repeats"] = "as given"
@@ -163,12 +186,7 @@ class RecommenderDrafter(Drafter):
                     "of events, such as view and purchase"
                 )
             return column
-        dropped = {self._named(one, "--drop") for one in self._options.drop}
-        found = [
-            one
-            for one in self._columns.values()
-            if name is None and one not in used and one.name not in dropped and self._has_types(one)
-        ]
+        found = [one for one in self._free(used) if name is None and self._has_types(one)]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
         return max(found, key=lambda one: one.has_word(_EVENT_WORDS), default=None)

@@ -70,6 +70,13 @@ def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
     assert {one.column for one in draft.left_out} == {"brand", "country"}
 
 
+def test_an_anonymous_id_is_the_guest_if_users_are_missing(tmp_path):
+    guests = {"anonymousId": [f"a{one}" for one in USERS]}
+    assert "guest" not in drafted(tmp_path, guests).sections["model"]
+    draft = drafted(tmp_path, guests | {"user": pa.array(USERS, mask=ITEMS % 3 == 0)})
+    assert (draft.sections["model"]["guest"], draft.notes) == ("anonymousId", [])
+
+
 def test_types_of_events_get_weights(tmp_path):
     draft = drafted(tmp_path, {"event_type": TYPES})
     usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}
