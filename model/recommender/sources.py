@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -52,6 +53,22 @@ def shares_of(counts: F64, totals: F64) -> F64:
     return shares
 
 
+# All requests between two model versions read the same popular items, so these two functions take bytes and are cached.
+@lru_cache(maxsize=4)
+def _listed_items(lists: bytes) -> I64:
+    """Return the distinct identities in rows of the @best table."""
+    items = np.unique(np.frombuffer(lists)[::2]).astype(np.int64) - 1
+    return items[items >= 0]
+
+
+@lru_cache(maxsize=4)
+def _by_share(counts: bytes) -> I64:
+    """Order rows of the @items table by their summed shares. The last row has the totals."""
+    rows = np.frombuffer(counts).reshape(-1, COUNTS + len(HALF_LIVES_S))
+    shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=1), 0)
+    return np.argsort(-shares, kind="stable")
+
+
 class Popular(CandidateSource):
     """The items with the largest shares of recent events, summed over half-lives from 10 minutes to forever."""
 
@@ -83,11 +100,9 @@ class Popular(CandidateSource):
         return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> None:
-        items = np.unique(doubles(pull({BEST: self._keys})[BEST])[:, ::2]).astype(np.int64) - 1
-        items = items[items >= 0]
-        rows = doubles(pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS])
-        shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=1), 0)
-        best = items[np.argsort(-shares, kind="stable")]
+        items = _listed_items(pull({BEST: self._keys})[BEST].tobytes())
+        rows = pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS]
+        best = items[_by_share(rows.tobytes())]
         pool.add(np.broadcast_to(best, (len(requests), len(best))), self.most(requests, k))
 
     def describe(self, requests: Requests, listed: Listed, proposed: None, out: F32) -> Support:

@@ -257,16 +257,17 @@ class SourcedRecommender:
             strengths[[source.relates_items for source in sources]] *= 1e9
         strongest = strengths.argmax(axis=0).tolist()
         causes = [
-            0 if (own := supports[source].causes) is None else own[at]
+            0 if (own := supports[source].causes) is None else int(own[at]) & IDENTITY_MASK
             for source, at in zip(strongest, best.tolist(), strict=True)
         ]
-        names, _ = self._names(np.array(causes, np.int64) & IDENTITY_MASK)
+        distinct = [*{*causes}]
+        names = dict(zip(distinct, self._names(np.array(distinct, np.int64))[0], strict=True))
         templates = [
             "similar to {}" if is_similar and one.relates_items else one.reason for one in sources
         ]
         return [
-            templates[source].format(name or "an earlier item")
-            for source, name in zip(strongest, names, strict=True)
+            templates[source].format(names[cause] or "an earlier item")
+            for source, cause in zip(strongest, causes, strict=True)
         ]
 
     def _names(self, identities: I64) -> tuple[list[str], list[bool]]:
