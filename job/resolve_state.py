@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
     from trilith.job.plan import TrainedModel
     from trilith.model.features import FeatureSpec
+    from trilith.model.features.enricher import Enricher
+    from trilith.model.retrieval_logs import RetrievalLog
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -58,7 +60,8 @@ def with_state_tables(
         tables.append(features.statistics.table_spec(slots))
     # If several tables have a slot, the TTL of the last one applies.
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
-    for one in (*features.enrichers, *retrieval_logs(features)):
+    stateful: list[Enricher | RetrievalLog] = [*features.enrichers, *retrieval_logs(features)]
+    for one in stateful:
         if one is not features.statistics:
             width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
             if (before := stored.get(one.table)) is not None:

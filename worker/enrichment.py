@@ -159,9 +159,9 @@ def _new_items(updates: CatalogUpdates, trained: IdTexts | None) -> dict[str, St
     if updates.names is None:
         return {}
     found = {table: StateUpdate.keeping(fids) for table, fids in updates.items.items()}
-    both = zip(updates.names, trained or updates.names, strict=True)
-    fids, texts = map(np.concatenate, both)
-    fids, first = np.unique(fids, return_index=True)
+    both = [updates.names] if trained is None else [updates.names, trained]
+    fids, first = np.unique(np.concatenate([one.fids for one in both]), return_index=True)
+    texts = np.concatenate([one.texts for one in both])
     return found | {t: StateUpdate(*rows) for t, rows in encoded_names(fids, texts[first]).items()}
 
 

@@ -129,7 +129,8 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
     given += [np.array(least), np.array(most)]
     sizes = np.abs(np.concatenate(given).real)
     is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
-    return AttributeFilter(feature.name, *(one + 0j if is_large else one.real for one in given))
+    any_of, none_of, at_least, at_most = (one + 0j if is_large else one.real for one in given)
+    return AttributeFilter(feature.name, any_of, none_of, at_least, at_most)
 
 
 def values_of(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> Values:

@@ -95,7 +95,7 @@ class SourcedRecommender:
         self.filtered: FilteredItems | None = None
         if vectors is not None or attributes_of_items(predictor.spec):
             self.filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
-        self._thread = self.filtered and KeeperThread(self.filtered.keeper, clock)
+        self._thread = None if self.filtered is None else KeeperThread(self.filtered.keeper, clock)
         self.before_scan: Callable[[], None] = lambda: None
 
     def start(self) -> None:
