@@ -132,7 +132,7 @@ def interleaved(name: str, users: I64, items: I64) -> Log:
     training = np.bincount(users)[users] - 2
     spread = (places + np.random.default_rng(0).random(len(users))) / training
     order = np.argsort(np.where(places < training, spread, 1 + places - training), kind="stable")
-    times_s = 1.6e9 + 60.0 * np.arange(len(users))
+    times_s = (1.6e9 + 60 * np.arange(len(users))).astype(np.float64)
     return Log(name, _numbered(users[order]), _numbered(items[order]), times_s)
 
 

@@ -98,7 +98,7 @@ def _code_version(*, of_trilith: bool) -> bytes:
 def _measure(name: str, methods: Sequence[str], effort: Effort) -> dict[str, F64]:
     """Return the NDCG of each test request by method, from cached responses if there are any."""
     log, fits = read_log(name), effort.of(1, 5, 20)
-    tuning = log.tuning_requests().sliced(slice(None, None, effort.of(20, 2, 1)))
+    tuning = log.tuning_requests().sliced(slice(None, None, effort.of(20, 1, 1)))
     test = log.test_requests().sliced(slice(None, None, effort.of(50, 1, 1)))
     # A replay calls partial_fit before each request, so Trilith gets only the requests that are scored.
     scored = slice(None, None, 1 if log.is_leave_last_out else effort.of(1, 2, 1))

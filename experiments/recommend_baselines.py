@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     Scorer = Callable[[I64, F32], Any]
     Fit = Callable[..., tuple[I64, Scorer]]
 
-_HALF_LIVES_S = (600, 3_600, 6 * 3_600, DAY_S, 7 * DAY_S, 30 * DAY_S, 180 * DAY_S, np.inf)
+_HALF_LIVES_S = (150, 600, 3_600, 6 * 3_600, DAY_S, 7 * DAY_S, 30 * DAY_S, 180 * DAY_S, np.inf)
 # The weight of an item in a history, relative to the item after it.
 _FADES = (0.0, 0.5, 0.8, 0.95, 1.0)
 _PAIR_DISTANCE, _RULE_HISTORY, _FITTED_HISTORY = 10, 20, 200
@@ -57,11 +57,12 @@ class Baselines:
 
     def als(self) -> tuple[I64, str]:
         """Apply implicit ALS (Hu et al. 2008), and solve for the user's vector at each request."""
-        return self._refitted(_fit_als, [(5.0, 20.0), (30.0, 20.0), (15.0, 100.0)], "alpha, L2")
+        grid = [(5.0, 20.0), (30.0, 20.0), (15.0, 100.0), (100.0, 100.0)]
+        return self._refitted(_fit_als, grid, "alpha, L2")
 
     def ease(self) -> tuple[I64, str]:
         """Apply EASE (Steck 2019) to the most popular items."""
-        return self._refitted(_fit_ease, [(50.0,), (300.0,), (2_000.0,)], "L2")
+        return self._refitted(_fit_ease, [(10.0,), (50.0,), (300.0,), (1_500.0,)], "L2")
 
     def _refitted(self, fit: Fit, grid: Sequence[Any], names: str) -> tuple[I64, str]:
         run = partial(_refitted, self._log, self._half_life_s, fit)
