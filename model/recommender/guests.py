@@ -103,8 +103,8 @@ def logins_of(
     has_any = histories[:, HISTORY_USED] > 0
     sources, targets = known[moves][has_any], owners[own[first]][moves][has_any]
     histories = histories[has_any]
-    receipts = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
-    updates = {USERS: _moves(histories, sources, targets), LOGINS: StateUpdate(sources, receipts)}
+    written = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
+    updates = {USERS: _moves(histories, sources, targets), LOGINS: StateUpdate(sources, written)}
     if not state.repeats:
         at, seen = guest_items(state, sources, histories.view(np.float32), pull)
         keys = state.seen_keys(targets[at], seen)

@@ -55,7 +55,7 @@ class Liked(NamedTuple):
 def history_weights(requests: Requests, most: int) -> F32:
     """Return the weights of the users' latest items in each of SPANS, as float32[3, r, <= most] with sums of 1."""
     own = (requests.weights * (requests.items >= 0))[:, :most]
-    found: F32 = own * _FADING[:, None, None] ** np.arange(own.shape[1], dtype=np.float32)
+    found = np.asarray(own * _FADING[:, None, None] ** np.arange(own.shape[1]), np.float32)
     found /= np.maximum(found.sum(axis=2, keepdims=True), 1e-9)
     return found
 

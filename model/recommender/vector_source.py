@@ -89,7 +89,7 @@ class NearVectors(ValueSource):
                 _buckets(vectors, directions)[places]
                 + count * np.arange(len(places))[:, None, None]
             )
-            weights = (recent * vectors.any(axis=1)[places]).repeat(_HASHES)
+            weights = (recent * np.asarray(vectors.any(axis=1))[places]).repeat(_HASHES)
             sums = np.bincount(cells.ravel(), weights).astype(np.float32)
             used = np.flatnonzero(sums)
             liked.append(Liked(one, used // count, used % count, sums[used]))

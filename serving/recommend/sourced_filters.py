@@ -54,7 +54,8 @@ class FilteredItems:
 
     def nearest(self, requests: Requests, k: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of the items that pass the filters and are nearest to a request's history."""
-        query = self._vectors and self._vectors.query(requests, self._predictor.pull)
+        pull = self._predictor.pull
+        query = None if self._vectors is None else self._vectors.query(requests, pull)
         if query is None or not query.any():
             return np.empty(0, np.int64)
         # The history's own items are likely to be among the nearest.
