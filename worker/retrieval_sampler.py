@@ -173,7 +173,7 @@ class RetrievalSampler:
         if batch.weights is not None:
             positive &= batch.weights[:size] > 0
         self._examples += size
-        self._events += np.count_nonzero(positive)
+        self._events += int(np.count_nonzero(positive))
         found = None
         if (requests := self._affordable()) and positive.any():
             rows = np.flatnonzero(positive & ~is_anonymous(items))

@@ -162,7 +162,7 @@ class TrainingRecommender:
     def _varying_in(self, batch: Batch, slates: I64) -> set[str]:
         """Return the features whose values differ between adjacent examples of a slate."""
         rows = np.flatnonzero(slates[1:] == slates[:-1])
-        values = {
+        values: dict[str, U64 | F32] = {
             name: _sums(column)
             for name, column in batch.columns.items()
             if name not in self._histories
