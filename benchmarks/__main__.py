@@ -46,6 +46,7 @@ NAMES = (
     "torch_embedding",
     "model_object",
     "recommend",
+    "recommender",
 )
 DEADLINE_S = 300.0
 # To end servers, and remove files.
