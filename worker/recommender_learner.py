@@ -12,6 +12,7 @@ import numpy as np
 from trilith.model.fids import is_anonymous
 from trilith.model.recommender.guests import logins_of
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
+from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import changes_of
 from trilith.ps.messages import Origin, RowGradients
 from trilith.worker.learners import ForwardingLearner, Outcome, SynchronousLearner
@@ -55,6 +56,7 @@ class RecommenderLearner(SynchronousLearner):
         super().__init__(generation, stages)
         self._options, self._retrieval, self._table = model.options, model.retrieval, model.table
         self._client, self._k = client, k
+        self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         self._planned: deque[_Planned] = deque()
 
     def planning(self, learner: Learner) -> Learner:
@@ -115,16 +117,26 @@ class RecommenderLearner(SynchronousLearner):
         targets[listed.requests[hits]] = hits
         weights = batch.labels[changes.rows]
         scores = retrieval.ranker.train(ranker, found.x, listed.offsets, targets, weights)
-        order = np.where(found.is_baseline, -listed.cells, -np.inf)
-        top, popular = self._top(found, scores), self._top(found, order)
+        top, popular = self._top(found, scores), self._popular(found, targets)
         # An event with an item that is never recommended to its user is no test.
         had = requests.had(repeats=retrieval.state.repeats)
         own = ~(had == wanted[:, None]).any(axis=1)
         rows, weight = changes.rows[own], changes.candidates / len(requests)
         return RetrievalSample(rows, items[rows], top[own], popular[own], weight, items)
 
-    def _top(self, found: Retrieved, scores: F32 | I64) -> U64:
-        """Return the feature IDs of each request's k candidates with the highest finite scores, padded with 0."""
+    def _popular(self, found: Retrieved, targets: I64) -> U64:
+        """Return the baseline's top k: the most popular items at the half-life that has had the most hits."""
+        shares, offsets = found.popularity, found.listed.offsets
+        top = self._top(found, shares[self._popular_hits.argmax()])
+        if (is_found := targets >= 0).any():
+            wanted = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
+            ahead = np.cumsum(shares >= wanted, axis=1, dtype=np.int32)
+            ahead = np.diff(np.pad(ahead, ((0, 0), (1, 0)))[:, offsets], axis=1)
+            self._popular_hits += (ahead[:, is_found] <= self._k).sum(axis=1)
+        return top
+
+    def _top(self, found: Retrieved, scores: F32) -> U64:
+        """Return the feature IDs of each request's k candidates with the highest scores, padded with 0."""
         listed, k = found.listed, self._k
         lengths = np.diff(listed.offsets)
         padded = np.full((len(lengths), max(int(lengths.max()), k + 1)), np.inf, np.float32)

@@ -12,10 +12,10 @@ from trilith.model.recommender.candidates import Listed, Pool
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.sources import SOURCES
-from trilith.model.recommender.tables import ITEMS, SEEN, doubles
+from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, SEEN, doubles
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, Bool
+    from trilith.base.arrays import F32, I64
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import Support
     from trilith.model.recommender.requests import Requests
@@ -23,15 +23,16 @@ if TYPE_CHECKING:
 
 
 class Retrieved(NamedTuple):
-    """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
-
-    is_baseline: Whether the first source proposed a candidate. Its candidates come first, in its own order.
-    """
+    """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support."""
 
     listed: Listed
     x: F32
     supports: list[Support]
-    is_baseline: Bool
+
+    @property
+    def popularity(self) -> F32:
+        """The candidates' scaled shares of all events, with one row for each half-life."""
+        return self.x[1 : 1 + len(HALF_LIVES_S)]
 
 
 class Retrieval:
@@ -70,11 +71,9 @@ class Retrieval:
         extra = none if extra is None else extra
         most = extra.shape[1] + sum(source.most(requests, k) for source in self.sources)
         pool = Pool(len(requests), most, np.hstack([had, none if excluded is None else excluded]))
-        proposed = [self.sources[0].propose(requests, k, pool, pull)]
-        of_baseline = pool.counts.copy()
         if extra.size:
             pool.add(extra, extra.shape[1])
-        proposed += [source.propose(requests, k, pool, pull) for source in self.sources[1:]]
+        proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
         listed = self._listed(requests, pool, pull, include_had=include_had)
         x = np.empty((self._bounds[-1], len(listed.items)), np.float32)
         supports = [
@@ -84,8 +83,7 @@ class Retrieval:
             )
         ]
         self.ranker.scale(x)
-        is_baseline = listed.cells - listed.requests * most < of_baseline[listed.requests]
-        return Retrieved(listed, x, supports, is_baseline)
+        return Retrieved(listed, x, supports)
 
     def _listed(self, requests: Requests, pool: Pool, pull: Pull, *, include_had: bool) -> Listed:
         """Flatten the pool, without the items that have expired or that the users had before their histories."""

@@ -235,7 +235,7 @@ class Neighbors(CandidateSource):
         return (np.full(len(requests), max(self._LIMIT, 2 * k)) + spare).astype(np.int64)
 
 
-# In the order in which they propose. The first is the baseline of the metrics.
+# In the order in which they propose. Popular must be first, because the metrics' baseline reads its inputs.
 SOURCES: tuple[type[CandidateSource], ...] = (
     Popular,
     OwnItems,
