@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.sources.passes import name_in_source
 from trilith.job.problems import did_you_mean
@@ -13,6 +14,7 @@ from trilith.model.computed import ComputedColumn, imported
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
+from trilith.model.features.history import History
 from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.features.vector import EncodedText
 from trilith.model.heads import Head, HeadLabels
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from trilith.model.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.ps.features import Features
+
+logger = logging.getLogger(__name__)
 
 # The default label column by source format. Ratings have none, because the job must define positives.
 _LABELS: Mapping[str, str] = {
@@ -64,7 +68,8 @@ def feature_spec(
     """Build the job's features with the given order and slots. Raises JobFileError.
 
     learned: The stored model, if any. Numeric features that were trained without scaling stay unscaled.
-    stored: The features of the stored or base model, which fix the versions of text encoders.
+    stored: The features of the stored or base model, which fix the versions of text encoders and the
+        default pooling of histories.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
@@ -109,6 +114,8 @@ def feature_spec(
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
             with errors.located_at(*path):
                 feature = feature.pinned(known.get(feature.name))
+        if is_unstable_sum(job, feature) and "pooling" not in section.model_fields_set:
+            feature = _with_default_pooling(feature, known, names)
         features[place] = feature
     missing = job.settings.missing
     with errors.located_at("features"):
@@ -124,6 +131,41 @@ def feature_spec(
             recommended=_recommended(job, features.values(), errors),
             drawn=drawn_items(job),
         )
+
+
+def is_unstable_sum(job: LoadedJob, feature: Feature) -> TypeGuard[History]:
+    """Return whether a feature is a sum-pooled history that can make the job's training diverge.
+
+    With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
+    the Kalman step, so the item and its history enlarge each other's embeddings without bound.
+    """
+    negatives, model = job.settings.negatives, job.settings.model
+    is_drawn = negatives is not None and negatives.draw is not None
+    is_summed = isinstance(feature, History) and feature.pooling == "sum"
+    return is_drawn and is_summed and model.by_example and not model.is_linear
+
+
+def unstable_sum_warning(name: str) -> str:
+    """Return the warning for a feature of which is_unstable_sum() is true."""
+    return (
+        f"feature {name} uses sum pooling, which can make training diverge with negatives.draw: "
+        "set pooling: mean on it, and train into a new store"
+    )
+
+
+def _with_default_pooling(
+    history: History, known: Mapping[str, Mapping[str, str]], names: Collection[str]
+) -> History:
+    """Return the history with mean pooling, unless the stored model was trained on its sum.
+
+    known: The settings of the stored features by name. names: The names of the job's features.
+    """
+    # A history that is new to the store may be a renamed one.
+    before = [history.name] if history.name in known else [one for one in known if one not in names]
+    if not any(known[name] == history.meaning() for name in before):
+        return replace(history, pooling="mean")
+    logger.warning("%s", unstable_sum_warning(history.name))
+    return history
 
 
 def _recommended(

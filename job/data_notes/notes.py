@@ -8,6 +8,7 @@ from trilith.ingest.sources.unrelated_files import note_of
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.join import JoinSection
+from trilith.job.resolve_examples import is_unstable_sum, unstable_sum_warning
 from trilith.job.resolve_streams import missing_join
 
 if TYPE_CHECKING:
@@ -58,6 +59,13 @@ def _only_numbers(poll: DataPreview) -> Iterator[str]:
         )
 
 
+def _unstable_sums(poll: DataPreview) -> Iterator[str]:
+    """Warn about each history whose `pooling: sum` can make training diverge."""
+    for feature in poll.examples.features.features:
+        if is_unstable_sum(poll.job, feature):
+            yield unstable_sum_warning(feature.name)
+
+
 # Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _renamed_columns,  # first, so that the reader does not log the same warning again
@@ -73,6 +81,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     _short_pauses,
     _missing_join,
     _only_numbers,
+    _unstable_sums,
 )
 
 

@@ -64,7 +64,7 @@ class History(FidFeature):
     )
     pooling: AnyPooling = key(
         "How to pool the history's embeddings. `attention` weights each item by its relevance to the "
-        "candidate and by its recency.",
+        "candidate and by its recency. With `negatives.draw`, new `fm` and `deepfm` models default to `mean`.",
         "attention",
         default="sum",
     )

@@ -59,6 +59,74 @@ def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) ->
     assert trained(tmp_path, **job)["digest"] == found["digest"]
 
 
+def with_history(history=None, **changes):
+    read = {"name": "read", "kind": "history", "of": "item", "by": "user", **(history or {})}
+    return {
+        "source": {"format": "csv", "path": "clicks.csv"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")] + [read],
+        "model": {"kind": "fm"},
+        "negatives": {"draw": {"columns": ["item"]}},
+        "admin": "off",
+        **changes,
+    }
+
+
+def write_clicks(folder, count):
+    """Write the first `count` clicks of 20 users, each of whom likes 40 of 200 items."""
+    drawn = np.random.default_rng(0).integers(0, [20, 40], (count, 2))
+    lines = [f"{1_700_000_000 + at},{u},{40 * (u % 5) + i}\n" for at, (u, i) in enumerate(drawn)]
+    (folder / "clicks.csv").write_text("ts,user,item\n" + "".join(lines))
+
+
+@pytest.mark.parametrize(
+    ("job", "pooling"),
+    [
+        (with_history(), "mean"),
+        (with_history(model={"kind": "deepfm"}), "mean"),
+        (with_history({"pooling": "sum"}), "sum"),
+        (with_history({"pooling": "attention"}), "attention"),
+        (with_history(model={"kind": "logistic"}), "sum"),
+        (with_history(negatives={"keep": 0.5}, label={"column": "click"}), "sum"),
+    ],
+)
+def test_a_history_defaults_to_mean_pooling_only_where_a_sum_can_diverge(job, pooling):
+    plan = resolve(parse_job(job_text(**job)), source=NoSource())
+    assert plan.examples.features.layout.fields[-1].pooling == pooling
+
+
+@pytest.mark.system
+def test_a_long_history_does_not_diverge_with_drawn_negatives(tmp_path):
+    write_clicks(tmp_path, 2_000)
+    found = trained(tmp_path, **with_history({"last": 50}))
+    assert found["normalized_entropy"] < 1
+    assert found["auc"] > 0.65
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("pooling", "name"), [("mean", "read"), ("sum", "read"), ("sum", "seen")])
+def test_a_store_keeps_the_pooling_of_its_history(tmp_path, caplog, pooling, name):
+    digests = []
+    for store, later in (("stated", {"pooling": pooling}), ("omitted", {})):
+        for count, history in ((100, {"pooling": pooling}), (200, {"name": name, **later})):
+            write_clicks(tmp_path, count)
+            caplog.clear()
+            found = trained(tmp_path, **with_history(history, store={"url": store}))
+        digests.append(found["digest"])
+    assert digests[0] == digests[1]
+    assert (f"feature {name} uses sum pooling" in caplog.text) == (pooling == "sum")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("history", [{}, {"pooling": "sum"}])
+def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, history):
+    write_clicks(tmp_path, 100)
+    job = write_job(tmp_path, **with_history(history))
+    result = CliRunner().invoke(app, ["job", "validate", str(job)])
+    assert result.exit_code == 0, result.output
+    assert ("feature read uses sum pooling" in result.output) == bool(history)
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
