@@ -114,7 +114,7 @@ def feature_spec(
         if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
             with errors.located_at(*path):
                 feature = feature.pinned(known.get(feature.name))
-        if is_unstable_sum(job, feature) and "pooling" not in section.model_fields_set:
+        if is_unstable_sum(feature, job) and "pooling" not in section.model_fields_set:
             feature = _with_default_pooling(feature, known, names)
         features[place] = feature
     missing = job.settings.missing
@@ -133,7 +133,7 @@ def feature_spec(
         )
 
 
-def is_unstable_sum(job: LoadedJob, feature: Feature) -> TypeGuard[History]:
+def is_unstable_sum(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
     """Return whether a feature is a sum-pooled history that can make the job's training diverge.
 
     With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp

@@ -62,7 +62,7 @@ def _only_numbers(poll: DataPreview) -> Iterator[str]:
 def _unstable_sums(poll: DataPreview) -> Iterator[str]:
     """Warn about each history whose `pooling: sum` can make training diverge."""
     for feature in poll.examples.features.features:
-        if is_unstable_sum(poll.job, feature):
+        if is_unstable_sum(feature, poll.job):
             yield unstable_sum_warning(feature.name)
 
 
