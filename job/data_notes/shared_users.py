@@ -48,7 +48,7 @@ def _events(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)
         with suppress(FeatureError):  # Training reports a missing column.
-            users, _ = feature.identified(rows)
+            users = feature.extract(rows, {}).fids
             is_usable = ~is_anonymous(users)
             if isinstance(event_time, EventTimeSpec):
                 times_us = event_time.extract(rows)
