@@ -241,6 +241,11 @@ class Table:
         )
 
     @property
+    def rows(self) -> TableRows:
+        """The row storage, for callers that run their own kernels on it."""
+        return self._rows
+
+    @property
     def clock_s(self) -> int:
         """The table's event time, in seconds."""
         return self._rows.clock_s
