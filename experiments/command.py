@@ -1,6 +1,6 @@
 """Test claims from papers, and compare Trilith with other tools. The results are in docs/reference/evidence.md.
 
-    python -m experiments all                 run everything, in about 45 minutes on 2 cores
+    python -m experiments all                 run everything, in about 50 minutes on 2 cores
     python -m experiments collisions sync     run these experiments, in a few minutes each
     python -m experiments admission --full    use full datasets and more seeds
     python -m experiments all --docs          also update docs/reference/evidence.md
