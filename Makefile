@@ -91,7 +91,8 @@ kernels: $(INSTALLED_DEV)
 faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	$(BIN)/python -m tests.faults --minutes $(MINUTES)
 
-check: $(INSTALLED_DEV)
+# mypy reads PyTorch's types.
+check: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
