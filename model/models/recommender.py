@@ -46,6 +46,7 @@ class RecommenderModel(ModelOptions):
     """
 
     is_linear = True
+    has_layers = True
     predicts = False
 
     user: Name = key("Categorical feature that identifies the user or the session.", "user")

@@ -182,6 +182,8 @@ def test_leading_zeros_lie_within_a_row(model: str) -> None:
 def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
     says, layout = KINDS[kind], LAYOUTS["single"]
     options = {"module": "tests.model.modules:Everything"} if kind == "torch" else {}
+    if kind == "recommender":
+        options = {"user": layout.fields[0].name, "item": layout.fields[1].name}
     built = build_model(kind, layout, options)
     assert says.is_linear == (built.row_width == 1)
     assert says.has_layers == any(len(one.shape) > 1 for one in built.dense_shapes().values())
