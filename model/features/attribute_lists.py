@@ -6,14 +6,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
-from trilith.model.arrow import Lists, nulls
+from trilith.model.arrow import nulls
 from trilith.model.batch import FidColumn
 from trilith.model.features.attributes import attribute_key_of, crosses_of
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, Enricher, served_column
-from trilith.model.features.entries import identities, is_missing, latest_sources
+from trilith.model.features.entries import as_lists, identities, is_missing, latest_sources
 from trilith.model.fids import slot_prefix
 from trilith.ps.event_order import ORDER_WORDS
 from trilith.ps.merge_rules import KeepLatest
@@ -87,12 +86,7 @@ class AttributeLists(Enricher):
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        found = {}
-        for one in self.features:
-            column = batch.columns[one.name]
-            offsets = np.append(0, np.cumsum(column.lengths))
-            found[served_column(one)] = Lists(offsets, pa.array(identities(column.fids))).column
-        return found
+        return {served_column(one): as_lists(batch.columns[one.name]) for one in self.features}
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
+from trilith.model.arrow import Lists
 from trilith.model.batch import FidColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.kernels.sequences import look_up_and_record
@@ -14,6 +16,7 @@ from trilith.ps.merge_rules import words_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.model.arrow import Column
     from trilith.model.features.enricher import Examples
 
 # The words that one entry takes in a row, with its event order.
@@ -87,3 +90,9 @@ def is_missing(fids: U64) -> Bool:
 def identities(fids: U64) -> I64:
     """Return the low 48 bits of feature IDs. Used as feature values, they give the same IDs again."""
     return (fids & np.uint64(IDENTITY_MASK)).view(np.int64)
+
+
+def as_lists(column: FidColumn) -> Column:
+    """Return each example's identities as one list, for the impression log."""
+    offsets = np.append(0, np.cumsum(column.lengths))
+    return Lists(offsets, pa.array(identities(column.fids))).column

@@ -6,16 +6,16 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.base.section import Name, key, section
-from trilith.model.arrow import Lists, nulls
+from trilith.model.arrow import nulls
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
     ENTRY_WIDTH,
     SequenceEntries,
+    as_lists,
     identities,
     is_missing,
     latest_entries,
@@ -151,12 +151,7 @@ class Histories(Enricher):
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        found = {}
-        for one in self.features:
-            column = batch.columns[one.name]
-            offsets = np.append(0, np.cumsum(column.lengths))
-            found[served_column(one)] = Lists(offsets, pa.array(identities(column.fids))).column
-        return found
+        return {served_column(one): as_lists(batch.columns[one.name]) for one in self.features}
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
