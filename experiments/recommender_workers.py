@@ -1,6 +1,6 @@
 """Compare the HR@10 of a recommender that 8 workers trained with that of one worker, on public logs.
 
-    python -m benchmarks.recommender_workers [--quick] [--json FILE]       (set TRILITH_DATA to the public datasets)
+    python -m experiments.recommender_workers [--quick] [--json FILE]       (set TRILITH_DATA to the public datasets)
 
 The first 80% of a log are split into 8 files, by user or round robin, and train two shards in this process. That gives the
 progressive HR@10. The model then continues with one worker, and answers 2,000 test requests of `python -m experiments recommend`.
