@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-from functools import cache, cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cached_property
+from typing import TYPE_CHECKING
 
-from threadpoolctl import ThreadpoolController
-
+from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.input_data import TableData, passes_wanted
 from trilith.api.progress_line import progress_line
@@ -16,8 +14,6 @@ from trilith.tools.inline.recommendations import InlineRecommender
 from trilith.tools.inline.single_records import SingleRecords
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
     from trilith.job.job_file import LoadedJob
@@ -85,15 +81,3 @@ class Fitted:
                 "nothing was trained: the model has already read these records, or has reached "
                 "max_examples"
             )
-
-
-@contextmanager
-def one_blas_thread() -> Iterator[None]:
-    """Compute as the trilith command does, which is faster for small matrices and reproducible (ADR 0011)."""
-    with _thread_pools().limit(limits=1, user_api="blas"):
-        yield
-
-
-@cache
-def _thread_pools() -> Any:
-    return ThreadpoolController()

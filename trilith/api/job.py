@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from trilith.api.blas_threads import blas_threads_for
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.frames import is_table
 from trilith.api.input_data import job_plan, with_another_pass
@@ -93,6 +94,7 @@ class Job:
             plan = with_options(
                 self._plan(events, limit, stack), max_examples=limit, keep_going=False
             )
+            stack.enter_context(blas_threads_for(plan))
             prepare = partial(warm_up, plan, duty="training")
             with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
                 progress = run.run()
@@ -118,7 +120,7 @@ class Job:
             with progress_line():
                 plan = resolve(job, follow=True)
                 loop = Loop(plan, given, actions=plan.actions)
-            with loop:
+            with blas_threads_for(plan), loop:
                 yield loop
 
     def _plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:

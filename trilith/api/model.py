@@ -14,8 +14,9 @@ import pyarrow as pa
 import yaml
 
 from trilith.api import saved_model
+from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
-from trilith.api.fitted import Fitted, one_blas_thread
+from trilith.api.fitted import Fitted
 from trilith.api.frames import plain_value
 from trilith.api.input_data import TableData, input_data
 from trilith.api.model_keys import (

@@ -1,0 +1,70 @@
+"""The Python API limits BLAS to one thread where that is faster, and restores the program's setting."""
+
+import pytest
+from threadpoolctl import threadpool_info, threadpool_limits
+
+import trilith
+from trilith.api.blas_threads import one_blas_thread
+from trilith.worker.batch_loop import BatchLoop
+
+EVENTS = [{"user": n % 7, "item": n % 11, "click": n % 2} for n in range(200)]
+MODELS = {
+    "recommender": {"model": {"kind": "recommender", "user": "user", "item": "item"}},
+    "fm": {"model": {"kind": "fm"}, "label": {"column": "click"}},
+}
+
+
+def threads():
+    """Return the thread count of numpy's BLAS. Other packages, such as Faiss, bring their own."""
+    [own] = (one for one in threadpool_info() if "/numpy" in one["filepath"])
+    return own["num_threads"]
+
+
+@pytest.fixture(autouse=True)
+def two_threads():
+    with threadpool_limits(limits=2, user_api="blas"):
+        yield
+
+
+def job_of(kind):
+    keys = {
+        "job": "threads",
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")],
+        "serve": {"listen": "127.0.0.1:0"},
+        "admin": "off",
+        "status_page": "off",
+    }
+    return trilith.Job(keys | MODELS[kind])
+
+
+def test_overlapping_users_keep_the_limit_until_the_last_one_ends():
+    first, second = one_blas_thread(), one_blas_thread()
+    first.__enter__()
+    second.__enter__()
+    first.__exit__(None, None, None)
+    during = threads()
+    second.__exit__(None, None, None)
+    assert (during, threads()) == (1, 2)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
+def test_only_a_recommender_serves_on_one_thread(kind, expected):
+    with job_of(kind).serve(EVENTS) as loop:
+        loop.wait_for(len(EVENTS))
+        assert threads() == expected
+    assert threads() == 2
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
+def test_only_a_recommender_trains_on_one_thread(kind, expected, monkeypatch):
+    seen, learner = set(), BatchLoop.learner
+
+    def observed(*arguments, **options):
+        seen.add(threads())
+        return learner(*arguments, **options)
+
+    monkeypatch.setattr(BatchLoop, "learner", observed)
+    job_of(kind).train(EVENTS)
+    assert (seen, threads()) == ({expected}, 2)

@@ -1,0 +1,54 @@
+"""Limit numpy's matrix products to one thread, as the trilith command does (ADR 0011)."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from threadpoolctl import ThreadpoolController
+
+from trilith.model.models.recommender import Recommending
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.job.plan import Plan
+
+
+class _Limit:
+    """The limit applies to the whole process, so the last of its users removes it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._limiter: Any = None
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Run BLAS on one thread for the duration of a `with` block."""
+        with self._lock:
+            if not self._users:
+                self._limiter = _thread_pools().limit(limits=1, user_api="blas")
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._users -= 1
+                if not self._users:
+                    self._limiter.restore_original_limits()
+
+
+one_blas_thread = _Limit().held
+
+
+def blas_threads_for(plan: Plan) -> AbstractContextManager[None]:
+    """Limit a recommender, whose products are always small. Other jobs use the program's thread count."""
+    return one_blas_thread() if isinstance(plan.make_model(), Recommending) else nullcontext()
+
+
+@cache
+def _thread_pools() -> Any:
+    return ThreadpoolController()
