@@ -157,7 +157,8 @@ def choices(whole: Whole, seed: int, n: int) -> Iterator[tuple[str, bytes]]:
 
 
 def test_the_store_has_files_of_every_kind(whole: Whole) -> None:
-    assert set(whole.kinds()) == {"base", "block", "claim", "commit", "identity", "snapshot"}
+    kinds = {"base", "block", "claim", "commit", "definition", "identity", "snapshot"}
+    assert set(whole.kinds()) == kinds
     assert len(whole.digests) >= 5
 
 
