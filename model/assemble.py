@@ -245,6 +245,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         sampling=batch.sampling,
         ranks=None if batch.ranks is None else batch.ranks[rows],
         exact=None if batch.exact is None else batch.exact[rows],
+        served=None if batch.served is None else batch.served[rows],
     )
 
 
@@ -254,6 +255,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
     labels = [batch.labels for batch in batches if batch.labels is not None]
     weights = [batch.weights for batch in batches if batch.weights is not None]
     exact = [batch.exact for batch in batches if batch.exact is not None]
+    served = [batch.served for batch in batches if batch.served is not None]
     return replace(
         first,
         size=sum(batch.size for batch in batches),
@@ -266,4 +268,5 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         labels=np.concatenate(labels) if labels else None,
         weights=np.concatenate(weights) if weights else None,
         exact=np.concatenate(exact) if len(exact) == len(batches) else None,
+        served=np.concatenate(served) if len(served) == len(batches) else None,
     )

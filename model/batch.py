@@ -103,6 +103,7 @@ class Batch:
     exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
     ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
     is_few: Whether the stream comes in batches that are too small to estimate quantiles from.
+    served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     """
 
     size: int
@@ -118,6 +119,7 @@ class Batch:
     exact: npt.NDArray[np.complex128] | None = None
     ranks: I64 | None = None
     is_few: bool = False
+    served: F32 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
@@ -144,6 +146,7 @@ class Batch:
             None if self.weights is None else self.weights[rows],
             self.sampling,
             None if self.exact is None else self.exact[rows],
+            served=None if self.served is None else self.served[rows],
         )
 
 

@@ -192,6 +192,8 @@ class Ledger:
         probabilities = learned.probabilities
         if batch.sampling is not None:
             probabilities = batch.sampling.predictions(probabilities)
+        if batch.served is not None:
+            probabilities = np.where(np.isnan(batch.served), probabilities, batch.served)
         retrieval = self._metrics.retrieval
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
