@@ -38,6 +38,7 @@ class MicroBatch:
     offsets: Each partition's offset at the start of the batch.
     slates: The stream index at which each row's slate begins, or None if each record is its own slate.
     ranks: Each partition's 1-based number in the source, or None if this worker reads all partitions.
+    items: Each row's index in its record's lists, or None if no record has lost some of its rows.
     """
 
     begin: int
@@ -52,6 +53,7 @@ class MicroBatch:
     skipped: int = 0
     slates: I64 | None = None
     ranks: Mapping[str, int] | None = None
+    items: I64 | None = None
 
     def ranks_at(self, places: I64) -> I64 | None:
         """Return the 1-based number of each record's partition, or None if one worker reads them all."""
@@ -91,6 +93,18 @@ class MicroBatch:
         """Return the partition and offset of the record at a position in the merged stream."""
         number = 0 if self.origins is None else int(self.origins[place - self.begin])
         return self.partitions[number], self.offsets[number] + self._counts(place)[number]
+
+    def sources(self) -> tuple[I32, I64]:
+        """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
+        at = self.places - self.begin
+        numbers = np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
+        return numbers, self.offsets_of(at)
+
+    def item_indices(self) -> I64:
+        """Return each row's 0-based index in its record's lists, int64[n]."""
+        if self.items is not None:
+            return self.items
+        return np.arange(len(self.places)) - np.searchsorted(self.places, self.places)
 
     def split_at(self, place: int) -> tuple[MicroBatch, MicroBatch]:
         """Split the batch in two at a stream position, without copying. Records must not be exploded yet."""
@@ -182,12 +196,14 @@ class MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
         chosen = np.zeros(len(self.places), np.bool_)
         chosen[rows] = True
+        has_lists = self.items is not None or (self.places[1:] == self.places[:-1]).any()
         return replace(
             self,
             places=self.places[rows],
             columns=where(self.columns, chosen),
             event_ts_us=self.event_ts_us[rows],
             slates=self.slates_at(rows),
+            items=self.item_indices()[rows] if has_lists else None,
         )
 
     def reject(
@@ -218,6 +234,7 @@ class MicroBatch:
             columns=where(self.columns, good),
             event_ts_us=self.event_ts_us[good],
             slates=self.slates_at(good),
+            items=None if self.items is None else self.items[good],
             invalid_records=sorted(
                 [*self.invalid_records, *found], key=lambda invalid_record: invalid_record.place
             ),
