@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.job.warmup import ProcessRole
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.worker.ledger import ScoreObserver
 
 # The grace period for compilation after a signal. Cached kernels may finish loading within it.
 _POLL_S = 0.1
@@ -151,6 +152,7 @@ def local_run(
     serve: bool,
     stop: threading.Event | None = None,
     on_progress: Callable[[RunProgress], None] | None = None,
+    on_scored: ScoreObserver | None = None,
     waiting: WaitingProcess | None = None,
 ) -> LocalRun:
     """Create a run in this process: open the checkpoint store, check the checkpoint and compile the kernels.
@@ -174,6 +176,7 @@ def local_run(
         clock=SystemClock(),
         serve=serve,
         on_progress=tell,
+        on_scored=on_scored,
         resume_from=wanted,
         notify=reporter.notify,
         prepare=None if waiting else lambda: compile_kernels(plan, reporter, duty, stop),

@@ -30,6 +30,7 @@ from trilith.cli.options import (
     Reset,
     Store,
 )
+from trilith.cli.predictions_file import Predictions, PredictionsFile, check_predictions
 from trilith.cli.report_file import NoReport, Report, ReportFile
 from trilith.cli.run_setup import planned, resume_spec
 
@@ -52,6 +53,7 @@ def train(
     json_file: MetricsFile = None,
     report: Report = None,
     no_report: NoReport = False,
+    predictions: Predictions = None,
     digest: Annotated[
         bool,
         typer.Option(
@@ -88,6 +90,7 @@ def train(
       trilith train examples/movielens-fm.yaml
       trilith train examples/criteo-deepfm.yaml --json runs/criteo.json --report runs/criteo.html
       trilith train examples/synthetic.yaml --max-examples 1000000 --digest --plain
+      trilith train my-job.yaml --predictions runs/predictions.parquet
       trilith train my-job.yaml --store runs/my-job/store --from 120
       trilith train my-job.yaml --store runs/tuesday/store --init-from runs/monday/store
       trilith train my-job.yaml --cluster auto --shards 4 --standbys 1 --workers 8
@@ -95,6 +98,7 @@ def train(
     numbers = {"shards": shards, "standbys": standbys, "workers": workers, "replicas": replicas}
     if cluster is None:
         reject_numbers(**numbers, show_logs=show_logs)
+    check_predictions(predictions, on_cluster=cluster is not None)
     with exit_codes(str(job_file)):
         if cluster is not None:
             from trilith.ps.store.resume import ResumeSpec
@@ -127,7 +131,10 @@ def train(
         )
         wanted = resume_spec(plan, from_epoch, reset)
         written = ReportFile(job_file, report, none=no_report)
-        code = _train(plan, wanted, json_file, written, digest=digest, plain=plain, quiet=quiet)
+        with PredictionsFile(job_file, plan, predictions) as scored:
+            code = _train(
+                plan, wanted, json_file, written, scored, digest=digest, plain=plain, quiet=quiet
+            )
     raise typer.Exit(code)
 
 
@@ -136,6 +143,7 @@ def _train(
     wanted: ResumeSpec,
     json_file: Path | None,
     report: ReportFile,
+    predictions: PredictionsFile,
     *,
     digest: bool,
     plain: bool,
@@ -161,11 +169,13 @@ def _train(
                     serve=False,
                     stop=signals.stop,
                     on_progress=report.record,
+                    on_scored=predictions.on_scored,
                 ),
                 reporter,
             ) as run,
         ):
-            saved_before = run.progress().saved_epoch
+            before = run.progress()
+            predictions.check_resumed(before)
             progress, failure = _run_to_end(run, signals.stop)
             if progress.stopped:
                 reporter.notify(Routine(f"stopped by {signals.cause}"))
@@ -179,8 +189,12 @@ def _train(
             found = outcome(plan.name, progress, metrics, run.digest() if digest else None)
         show_outcome(found, json_file)
         report.write(plan, progress, metrics, found)
+        predictions.write(progress)
         if failure is not None:
-            if isinstance(failure, UnusableDataError) and progress.saved_epoch != saved_before:
+            if (
+                isinstance(failure, UnusableDataError)
+                and progress.saved_epoch != before.saved_epoch
+            ):
                 typer.echo(
                     f"epoch {progress.saved_epoch} is saved, and is already past some of these records; "
                     "to read them again, resume from an earlier checkpoint (--from EPOCH), or use "

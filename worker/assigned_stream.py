@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.worker.guard.observer import StreamObserver
     from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Outcome
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.quarantine import Quarantine
     from trilith.worker.state import WorkerState
@@ -66,12 +66,13 @@ class AssignedStream:
         max_unusable: float | None = None,
         before: AssignedStream | None = None,
         on_batch: BatchObserver | None = None,
+        on_scored: ScoreObserver | None = None,
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
         """Create the stream, taking over from `before` the unacknowledged pushes of partitions still owned.
 
-        on_batch: Called for every trained batch.
+        on_batch: Called for every trained batch. on_scored: Called for every batch that the metrics score.
         observer: Collects data for the anomaly guard.
         frozen: An older model to compare with.
         """
@@ -86,6 +87,7 @@ class AssignedStream:
             lateness_us=lateness_us,
             max_unusable=max_unusable,
             on_batch=on_batch,
+            on_scored=on_scored,
             frozen=frozen,
             observer=observer,
         )

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     # Called for every trained batch, with the predictions made before training.
     BatchObserver = Callable[[MicroBatch, Batch, F32], None]
+    # Called for every batch of the first pass, with the predictions that the metrics score, or None if there are none.
+    ScoreObserver = Callable[[MicroBatch, F32 | None], None]
 
 
 # The quarantine reason for a record that was excluded from its batch's gradient.
@@ -60,6 +62,7 @@ class Ledger:
         lateness_us: int | None = None,
         max_unusable: float | None = None,
         on_batch: BatchObserver | None = None,
+        on_scored: ScoreObserver | None = None,
         frozen: FrozenModel | None = None,
         observer: StreamObserver | None = None,
     ) -> None:
@@ -76,6 +79,7 @@ class Ledger:
         self._usability = Usability(max_unusable)
         self._lateness_us = lateness_us
         self._on_batch = on_batch
+        self._on_scored = on_scored
         self._frozen = frozen
         self._observer = observer
 
@@ -184,6 +188,8 @@ class Ledger:
             if self._observer is not None:
                 dropped = 0 if learned.dropped is None else batch.size
                 self._observer.reject(len(records.rejected) + dropped)
+            if self._on_scored is not None and (learned.dropped is not None or not batch.size):
+                self._on_scored(records, None)
         if learned.dropped is not None:
             self.batches_dropped += self.quarantine.drop_batch(batch.spans, learned.dropped)
             return 0
@@ -204,6 +210,8 @@ class Ledger:
             self._compare(batch, batch.labels, probabilities)
             if self._observer is not None:
                 self._observer.observe(batch, probabilities, learned.gradients)
+            if self._on_scored is not None and batch.size:
+                self._on_scored(records, probabilities)
         self._record_times(batch.event_ts_us)
         self.retimed += prepared.retimed
         updates = 0 if self._metrics.spec.has_labels else int(np.count_nonzero(batch.labels == 0))

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
         WorkerPhase,
     )
     from trilith.worker.heartbeat_thread import WorkerIdentity
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.ledger import BatchObserver, ScoreObserver
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +78,7 @@ class WorkerLoop:
         coordination: WorkerCoordination,
         clock: Clock,
         on_batch: BatchObserver | None = None,
+        on_scored: ScoreObserver | None = None,
         unread: Callable[[], str | None] = lambda: None,
     ) -> None:
         """Create the worker loop. `connect` must create a handle to a shard leader without calling it.
@@ -93,6 +94,7 @@ class WorkerLoop:
         self._batch_loop = BatchLoop(make_model(), layout, open_stream, settings, stages)
         self._quarantine = Quarantine(settings.quarantine)
         self._on_batch = on_batch
+        self._on_scored = on_scored
         frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
         self._frozen = (
             None if frozen_s is None else FrozenModel(frozen_s, make_model(), layout, share)
@@ -248,6 +250,7 @@ class WorkerLoop:
             max_unusable=settings.max_unusable,
             before=before,
             on_batch=self._on_batch,
+            on_scored=self._on_scored,
             frozen=self._frozen,
             observer=self._observer,
         )

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
     from trilith.worker.heartbeat import WorkerCoordination
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.ledger import BatchObserver, ScoreObserver
 
     AppendRecords = Callable[[pa.RecordBatch], None]
 
@@ -57,11 +57,12 @@ def make_worker(
     clock: Clock,
     node: str,
     on_batch: BatchObserver | None = None,
+    on_scored: ScoreObserver | None = None,
     open_stream: OpenStream | None = None,
 ) -> WorkerLoop:
     """Create worker `number` of `workers`. `plan.source` must be open.
 
-    `on_batch` observes every trained batch, and `open_stream` overrides the plan's stream.
+    `on_batch` and `on_scored` observe batches (worker.ledger), and `open_stream` overrides the plan's stream.
     """
     unread = ReadFailures(plan.source)
     return WorkerLoop(
@@ -74,6 +75,7 @@ def make_worker(
         coordination=coordination,
         clock=clock,
         on_batch=on_batch,
+        on_scored=on_scored,
         unread=unread,
     )
 

@@ -146,6 +146,7 @@ class DrawnNegatives:
             rejected,
             span.end - span.begin - len(offsets) - len(rejected),
             chunk.is_silent,
+            order=chunk.order,
         )
 
 

@@ -22,7 +22,7 @@ from trilith.ps.stream import Span
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import Bool
+    from trilith.base.arrays import I64, Bool
     from trilith.ingest.arrow import ArrowArray
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
@@ -74,7 +74,7 @@ class OrderedReader:
             return
         if not chunks:
             raise CutShortError(file.partition, begin, str(file), 0)
-        columns, rejected = self._sorted(file, chunks)
+        columns, rejected, order = self._sorted(file, chunks)
         n, total = columns.num_rows, chunks[-1].span.end
         if begin > total:
             raise CutShortError(file.partition, begin, str(file), total)
@@ -88,6 +88,7 @@ class OrderedReader:
                 rows,
                 bad,
                 skipped=end - at - rows.num_rows - len(bad),
+                order=order,
             )
 
     def count(self, file: DataFile) -> int:
@@ -115,7 +116,8 @@ class OrderedReader:
 
     def _sorted(
         self, file: DataFile, chunks: list[EventChunk]
-    ) -> tuple[pa.RecordBatch, list[RejectedRecord]]:
+    ) -> tuple[pa.RecordBatch, list[RejectedRecord], I64]:
+        """Return the sorted rows, the rejected records, and the earlier offsets of both."""
         whole = EventChunk(
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
@@ -143,7 +145,9 @@ class OrderedReader:
             ) from error
         n = len(order)
         rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]
-        return usable_only.columns.take(order), rejected
+        last = np.array([one.offset for one in usable_only.rejected], np.int64)
+        before = np.append(usable_only.offsets[order.to_numpy()], last)
+        return usable_only.columns.take(order), rejected, before
 
     def _keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:
         if self._event_time is None:

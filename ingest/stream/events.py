@@ -73,6 +73,7 @@ class EventChunk:
     skipped: The number of records that were dropped on purpose (worker.stream.skip_ranges).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
+    order: If the partition is sorted, the position before sorting of each of its records, by offset.
     """
 
     span: Span
@@ -82,6 +83,7 @@ class EventChunk:
     skipped: int = 0
     is_silent: bool = False
     written_us: I64 | None = None
+    order: I64 | None = None
 
     @property
     def is_quiet(self) -> bool:

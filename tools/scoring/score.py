@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 RECORD, ITEM, REJECTED = "record", "item", "rejected"
 # The number of records whose output rows are sorted at once.
-_SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
+SORTED_AT_ONCE = 16 * DEFAULT_CHUNK_ROWS
 
 
 @dataclass(slots=True)
@@ -88,7 +88,7 @@ def score_records(
         unscored, unsorted = Spill(Path(folder, "records")), Spill(Path(folder, "predictions"))
         for records, rows in scored(whole_slates(chunks, reader.slate_keys, unscored)):
             batch = pa.RecordBatch.from_pydict(rows, schema).append_column("", arrow_array(records))
-            unsorted.add(batch, records // _SORTED_AT_ONCE)
+            unsorted.add(batch, records // SORTED_AT_ONCE)
         for batch in unsorted.drain():
             order = np.argsort(batch.column(len(types)).to_numpy(), kind="stable")
             for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.loop import WorkerLoop
 
 logger = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class LocalWorker:
 class LocalFleet:
     """Runs a job's shard servers, workers and replicas in this process. Nothing restarts by itself.
 
-    on_batch: Observes every trained batch. open_stream: Overrides the plan's stream.
+    on_batch, on_scored: Observe batches (worker.ledger). open_stream: Overrides the plan's stream.
     impressions: Appends the replicas' impressions. Set it before starting them.
     """
 
@@ -122,11 +122,13 @@ class LocalFleet:
         *,
         replicas: int,
         on_batch: BatchObserver | None = None,
+        on_scored: ScoreObserver | None = None,
         open_stream: OpenStream | None = None,
     ) -> None:
         self._plan = plan
         self._clock = clock
         self._on_batch = on_batch
+        self._on_scored = on_scored
         self._open_stream = open_stream
         self._node = socket.gethostname()
         self._limits = ShardServerLimits(
@@ -272,6 +274,7 @@ class LocalFleet:
                     clock=self._clock,
                     node=self._node,
                     on_batch=self._on_batch,
+                    on_scored=self._on_scored,
                     open_stream=self._open_stream,
                 )
             )

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.batch_loop import OpenStream
-    from trilith.worker.ledger import BatchObserver
+    from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 _PROGRESS_INTERVAL_S = 0.5
@@ -54,6 +54,7 @@ class LocalRun:
         serve: bool,
         on_progress: Callable[[RunProgress], None] | None = None,
         on_batch: BatchObserver | None = None,
+        on_scored: ScoreObserver | None = None,
         open_stream: OpenStream | None = None,
         resume_from: ResumeSpec | None = None,
         notify: Callable[[str], None] | None = None,
@@ -62,7 +63,8 @@ class LocalRun:
     ) -> None:
         """Reserve the ports, then become the job's coordinator. Raises as JobPorts and Coordinator do.
 
-        notify: Receives messages for the user, from any thread. on_batch: Called in the workers' threads.
+        notify: Receives messages for the user, from any thread.
+        on_batch, on_scored: Observe batches (worker.ledger), in the workers' threads.
         open_stream: Replaces the job's configured data source.
         prepare: Called after the checkpoint store is locked and validated, before weights are read.
         waiting: Set if this process waited for the checkpoint store lock. The run takes over its replicas.
@@ -79,6 +81,7 @@ class LocalRun:
             clock,
             replicas=plan.serve.replicas,
             on_batch=on_batch,
+            on_scored=on_scored,
             open_stream=open_stream,
         )
         self._waiting = waiting if waiting and waiting.replicas else None

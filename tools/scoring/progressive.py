@@ -1,0 +1,201 @@
+"""Collect the predictions that a training run's metrics score, and write them in the order of the input."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array
+from trilith.ingest.sources.parts import FilePart
+from trilith.ingest.sources.passes import name_in_source
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream, live, preview
+from trilith.ps.stream import stage_of, title_of
+from trilith.tools.scoring.prediction_file import prediction_file
+from trilith.tools.scoring.regrouping import Spill
+from trilith.tools.scoring.score import ITEM, RECORD, REJECTED, SORTED_AT_ONCE, ScoreCounts
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.base.arrays import F32, I64
+    from trilith.ingest.arrow import ArrowArray
+    from trilith.job.job_file import LoadedJob
+    from trilith.job.plan import Plan
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+PARTITION = "partition"
+_DROPPED = "its batch was dropped, because the gradient was not finite"
+# A temporary file's number holds the partition's number above this many bits.
+_PARTITION_SHIFT = 44
+_NO_ITEM = -1
+
+
+class _Numbering(NamedTuple):
+    """The map from a partition's offsets to record numbers. See EventChunk.order for `order`."""
+
+    title: int
+    first: int
+    order: I64 | None
+
+
+class _Rows(NamedTuple):
+    """Output rows of one partition. They all have a prediction, or all have the same reason for lacking one."""
+
+    partition: str
+    offsets: I64
+    items: I64
+    predictions: F32 | str
+
+
+class ProgressivePredictions:
+    """A disk-backed collection of the predictions of one training run. add() is thread-safe."""
+
+    def __init__(self, job: LoadedJob, plan: Plan, folder: Path) -> None:
+        """`folder` must not exist yet. It holds temporary files, and the caller deletes it."""
+        settings = job.settings
+        draw = None if settings.negatives is None else settings.negatives.draw
+        history = None if settings.stages is None else settings.stages.history
+        self._offsets_per_record = 1 if draw is None else 1 + draw.per_record
+        self._sorts_source = getattr(settings.source, "order_by", None) is not None
+        self._sorts_history = getattr(history, "order_by", None) is not None
+        self._source = plan.source
+        self._answers = plan.examples.answers
+        self._has_items = plan.examples.explode is not None
+        self._spill = Spill(folder)
+        self._lock = threading.Lock()
+        self._numberings: dict[str, _Numbering] = {}
+        self._titles: dict[str, int] = {}
+        self._pending: list[_Rows] = []
+        self._pending_rows = 0
+
+    def add(self, records: MicroBatch, predictions: F32 | None) -> None:
+        """Collect a batch's predictions and rejected records. `predictions` is None if it was dropped."""
+        numbers, offsets = records.sources()
+        items = records.item_indices()
+        found = [
+            _Rows(one.partition, np.array([one.offset]), np.array([_NO_ITEM]), one.reason)
+            for one in records.rejected
+        ]
+        for number in np.unique(numbers).tolist():
+            own = numbers == number
+            values = _DROPPED if predictions is None else predictions[own]
+            found.append(_Rows(records.partitions[number], offsets[own], items[own], values))
+        with self._lock:
+            self._pending += found
+            self._pending_rows += len(offsets) + len(records.invalid_records)
+            if self._pending_rows >= SORTED_AT_ONCE:
+                self._spill_pending()
+
+    def write(self, name: str) -> ScoreCounts:
+        """Write the file after training has ended, and return its counts. Raises RunError."""
+        self._spill_pending()
+        partitions = self._source.partitions()
+        titles = {*self._titles, *map(_title, partitions)}
+        has_partitions = len(titles) > 1 or live(self._source) is not None
+        columns: dict[str, pa.DataType] = {
+            **({PARTITION: pa.string()} if has_partitions else {}),
+            RECORD: pa.int64(),
+            **({ITEM: pa.int32()} if self._has_items else {}),
+            **dict.fromkeys(self._answers, pa.float32()),
+            REJECTED: pa.string(),
+        }
+        counts = ScoreCounts()
+        with prediction_file(name, columns) as writer:
+            for unsorted in self._spill.drain():
+                batch = _in_order(unsorted)
+                reasons = batch.column(REJECTED)
+                counts.records += len(np.unique(batch.column(RECORD).to_numpy()))
+                counts.predictions += reasons.null_count
+                counts.rejected.update(map(str, reasons.drop_null().to_pylist()))
+                for begin in range(0, batch.num_rows, DEFAULT_CHUNK_ROWS):
+                    part = batch.slice(begin, DEFAULT_CHUNK_ROWS)
+                    writer.write({name: _values(part.column(name)) for name in columns})
+        return counts
+
+    def _spill_pending(self) -> None:
+        by_partition: dict[str, list[_Rows]] = {}
+        for rows in self._pending:
+            by_partition.setdefault(name_in_source(rows.partition), []).append(rows)
+        self._pending, self._pending_rows = [], 0
+        for partition, parts in by_partition.items():
+            self._spill_partition(partition, parts)
+
+    def _spill_partition(self, partition: str, parts: list[_Rows]) -> None:
+        numbering, width = self._numbering(partition), len(self._answers)
+        offsets = np.concatenate([one.offsets for one in parts])
+        records, drawn = np.divmod(offsets, self._offsets_per_record)
+        if numbering.order is not None:
+            records = numbering.order[records]
+        records = records + numbering.first
+        items = np.concatenate([one.items for one in parts])
+        values = np.full((len(offsets), width), np.nan, np.float32)
+        reasons = np.full(len(offsets), None, object)
+        end = 0
+        for one in parts:
+            rows = slice(end, end := end + len(one.offsets))
+            if isinstance(one.predictions, str):
+                reasons[rows] = one.predictions
+            else:
+                values[rows] = one.predictions.reshape(-1, width)
+        batch = pa.RecordBatch.from_pydict(
+            {
+                PARTITION: pa.repeat(_title(partition), len(offsets)),
+                RECORD: pa.array(records, pa.int64()),
+                ITEM: pa.array(items, pa.int32(), mask=items == _NO_ITEM),
+                **{
+                    name: pa.array(values[:, label], mask=np.isnan(values[:, label]))
+                    for label, name in enumerate(self._answers)
+                },
+                REJECTED: pa.array(reasons, pa.string()),
+            }
+        )
+        # A drawn negative is not a record of the input.
+        real = np.flatnonzero(drawn == 0)
+        files = (numbering.title << _PARTITION_SHIFT) + records[real] // SORTED_AT_ONCE
+        self._spill.add(batch.take(arrow_array(real)), files)
+
+    def _numbering(self, partition: str) -> _Numbering:
+        if partition not in self._numberings:
+            title = _title(partition)
+            if title not in self._titles:
+                for one in (*map(_title, self._source.partitions()), title):
+                    self._titles.setdefault(one, len(self._titles))
+            first = FilePart.named(partition).first
+            found = _Numbering(self._titles[title], first, self._order(partition))
+            self._numberings[partition] = found
+        return self._numberings[partition]
+
+    def _order(self, partition: str) -> I64 | None:
+        stage = stage_of(partition)
+        is_history = stage is not None and stage[0] == "history"
+        if not (self._sorts_history if is_history else self._sorts_source):
+            return None
+        chunks = preview(self._source, partition)
+        try:
+            return next(chunks).order
+        finally:
+            close_stream(chunks)
+
+
+def _title(partition: str) -> str:
+    """Return a partition's display name, which is the same for all record ranges of a file."""
+    return title_of(FilePart.named(partition).file)
+
+
+def _in_order(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Sort rows by record and item. If a rollback made the run score an example again, keep the last row."""
+    records = batch.column(RECORD).to_numpy()
+    items = batch.column(ITEM).fill_null(_NO_ITEM).to_numpy()
+    order = np.lexsort((items, records))
+    is_last = np.append((np.diff(records[order]) != 0) | (np.diff(items[order]) != 0), True)
+    return batch.take(arrow_array(order[is_last]))
+
+
+def _values(column: ArrowArray) -> list[Any]:
+    if column.type == pa.float32():
+        # Convert via strings, which use the fewest digits that identify each float32.
+        return list(column.cast(pa.string()).cast(pa.float64()).to_pylist())
+    return list(column.to_pylist())
