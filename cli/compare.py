@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.learner_server import LearnerServer
     from trilith.tools.compare.trials import TrialProgress
+    from trilith.tools.report import DataTable
 
 # The interval between progress lines. A live panel is refreshed at every poll instead.
 _LINE_EVERY_S = 5.0
@@ -197,8 +198,6 @@ def _progress_printer(reporter: Reporter) -> Callable[[Sequence[TrialProgress]],
 
 
 def show(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
-    from rich.table import Table
-
     from trilith.cli.terminal.console import console
     from trilith.tools.compare.page import comparison_table, period_table
 
@@ -206,23 +205,29 @@ def show(title: str, contenders: Sequence[TrialResult], found: Findings) -> None
     for number, data in enumerate((comparison_table(found), period_table(contenders, found))):
         if not data.rows or len(data.headings) < 2:
             continue
-        table = Table(title=data.title if number else title, title_justify="left")
-        for place, heading in enumerate(data.headings):
-            table.add_column(heading, justify="right" if place else "left")
-        for row in data.rows:
-            table.add_row(*row)
-        screen.print(table)
+        print_table(data.title if number else title, data)
         if not number:
             screen.print(data.caption, style="dim", soft_wrap=True)
     screen.print(found.verdict, soft_wrap=True)
 
 
+def print_table(title: str, data: DataTable) -> None:
+    """Print a report's table on standard output, without its caption."""
+    from rich.table import Table
+
+    from trilith.cli.terminal.console import console
+
+    table = Table(title=title, title_justify="left")
+    for place, heading in enumerate(data.headings):
+        table.add_column(heading, justify="right" if place else "left")
+    for row in data.rows:
+        table.add_row(*row)
+    console().print(table)
+
+
 def _write_json(
     file: Path, contenders: Sequence[TrialResult], found: Findings, changes: Sequence[Any]
 ) -> None:
-    import json
-
-    from trilith.cluster.errors import RunError
     from trilith.tools.report.outcome import outcome
 
     settings = []
@@ -238,7 +243,15 @@ def _write_json(
                 "alone": outcome(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )
-    whole = {"verdict": found.verdict, "level": found.level, "settings": settings}
+    write_json(file, {"verdict": found.verdict, "level": found.level, "settings": settings})
+
+
+def write_json(file: Path, whole: dict[str, Any]) -> None:
+    """Write a command's results to a JSON file. Raises RunError."""
+    import json
+
+    from trilith.cluster.errors import RunError
+
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(whole, indent=2) + "\n", encoding="utf-8")

@@ -116,7 +116,7 @@ def settings_of(
     found: list[TrialConfig] = []
     first: LoadedJob | None = None
     for trial in contenders:
-        job, reported = _comparable(_loaded(trial))
+        job, reported = comparable(_loaded(trial))
         reject_recommender(
             job, "comparing or tuning", "run `trilith train` for each setting, and compare HR@k"
         )
@@ -158,7 +158,7 @@ def _loaded(trial: JobVariant) -> LoadedJob:
         ) from error
 
 
-def _comparable(job: LoadedJob) -> tuple[LoadedJob, list[str]]:
+def comparable(job: LoadedJob) -> tuple[LoadedJob, list[str]]:
     """Remove a job's live stream and warm start. Return the job, and a warning for each removal."""
     settings, reported = job.settings, []
     if settings.stages is not None:

@@ -73,6 +73,7 @@ def render_page(page: Page) -> str:
         f"<tr><th scope=row>{escape(name)}</th><td>{escape(value)}</td></tr>"
         for name, value in page.metrics
     )
+    metrics = f'<section class="figures"><h2>All metrics</h2><table>{rows}</table></section>'
     sources = "".join(
         f"<details><summary>{escape(title)}</summary><pre>{escape(text)}</pre></details>"
         for title, text in page.sources
@@ -93,7 +94,7 @@ def render_page(page: Page) -> str:
 <section class="tiles" style="--across: {_across(len(page.tiles))}">{tiles}</section>
 <section class="plots">{plots}</section>
 <section class="tables">{tables}</section>
-<section class="figures"><h2>All metrics</h2><table>{rows}</table></section>
+{metrics if rows else ""}
 <section>{sources}</section>
 </main>
 {_scripts(page.plots)}</body>
