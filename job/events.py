@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from trilith.base.section import RatePerS, Text, key
+from trilith.base.section import Duration, RatePerS, Text, key
 from trilith.ingest.sources.drawn_negatives import DrawSection
 from trilith.job.section import PydanticSection
 
@@ -72,6 +72,18 @@ class LabelSection(PydanticSection):
         "(docs/guides/labels.md).",
         "squared",
         default="logistic",
+    )
+    delay: Duration | None = key(
+        "How long after its event a label is known. A replay then predicts each example at its event "
+        "time, trains on it after this delay, and scores that prediction. null: labels are known at once.",
+        "1h",
+        default=None,
+    )
+    known_at: Text | None = key(
+        "Column with the time at which each label became known, in the format of `event_time`. Records "
+        "without a value use `delay`.",
+        "labeled_at",
+        default=None,
     )
 
 

@@ -54,6 +54,8 @@ def reject_absent(
     key: KeyPath = ("source",)
     if settings.label is not None and settings.label.column == column:
         key = ("label", "column")
+    elif settings.label is not None and settings.label.known_at == column:
+        key = ("label", "known_at")
     elif settings.labels is not None and column in [one.column for one in settings.labels]:
         key = ("labels", [one.column for one in settings.labels].index(column), "column")
     elif settings.weight is not None and settings.weight.column == column:

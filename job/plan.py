@@ -142,7 +142,8 @@ def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...
     # With explode, the example spec already includes the columns that the metrics need.
     of_metrics = train.metrics.columns if examples.explode is None else ()
     of_events = () if train.unique is None else (train.unique.column,)
-    return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events]))
+    of_labels = () if train.delay is None else train.delay.columns
+    return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events, *of_labels]))
 
 
 def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:

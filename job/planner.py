@@ -21,6 +21,7 @@ from trilith.job.plan import ModelPlan, Plan, source_columns
 from trilith.job.resolve_access import admin_section, status_page_section
 from trilith.job.resolve_base import bases_of
 from trilith.job.resolve_calibration import with_calibration
+from trilith.job.resolve_delay import delay_of, with_delay_checked
 from trilith.job.resolve_examples import (
     event_time_of,
     explode_of,
@@ -104,7 +105,7 @@ def resolve(
     if settings.stages is not None:
         check_stages(job, errors, on_cluster=spread is not None)
     timed = not isinstance(event_time_of(job, errors), OffsetClock)
-    train = train_section(job, errors, timed=timed)
+    train = replace(train_section(job, errors, timed=timed), delay=delay_of(job, errors))
     bases = bases_of(job, errors, resolve, base)
 
     def open_first(columns: Sequence[str]) -> Source:
@@ -114,11 +115,11 @@ def resolve(
     fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look)
     model = fit_model(None)
     examples = model.examples
-    if train.max_drift_s is not None and examples.features.is_live:
+    if train.max_drift_s is not None and (examples.features.is_live or train.delay):
         errors.reject(
             ("train", "max_drift"),
-            "max_drift cannot be used with statistics or histories, because workers that drift apart "
-            "would read values from an example's future; leave it out",
+            "max_drift cannot be used with statistics, histories or a label delay, because workers that "
+            "drift apart would read values from an example's future; leave it out",
         )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
@@ -171,7 +172,7 @@ def resolve(
     )
     if spread is not None:
         check_cluster(plan, errors)
-    return plan
+    return with_delay_checked(plan, job, errors)
 
 
 def _model_plan(

@@ -11,6 +11,7 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import (
+    LABELS,
     SourcePass,
     name_in_pass,
     name_in_source,
@@ -21,9 +22,11 @@ from trilith.ingest.sources.passes import (
 from trilith.ingest.sources.staged import source_of
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
 from trilith.job.plan import source_columns
+from trilith.job.resolve_delay import waiting_folder
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.reader import StreamReader
@@ -78,7 +81,8 @@ def open_stream(
         unread=unread,
     ):
         at_once = plan.train.batch_size if _splits_freely(plan) else None
-        prepared = prepare(stream, plan.examples, clock, at_once, plan.train.unique)
+        delay = None if number else plan.train.delay
+        prepared = prepare(stream, plan.examples, clock, at_once, plan.train.unique, delay)
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
         if plan.train.replay is not None:
@@ -113,6 +117,8 @@ def passes(
     partitions = [*(name for name in there if name in partitions), *gone]
     at = oldest(states)
     resume(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    if plan.train.delay is None:
+        _check_none_wait(plan, partitions, at)
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)
@@ -139,7 +145,12 @@ def _reader(
 ) -> StreamReader:
     train, explode = plan.train, plan.examples.explode
     features = plan.examples.features
-    return StreamReader(
+    make: Callable[..., StreamReader] = StreamReader
+    # Later passes are not scored, and know every label.
+    if train.delay is not None and not number:
+        folder = None if plan.store is None else waiting_folder(plan)
+        make = partial(DelayedReader, delay=train.delay, folder=folder)
+    return make(
         SourcePass(source, number) if number else source,
         plan.examples.event_time,
         columns=source_columns(plan.examples, train),
@@ -156,6 +167,19 @@ def _reader(
     )
 
 
+def _check_none_wait(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
+    """Raise SourceError if an earlier run with a label delay has left labels waiting."""
+    for name in partitions:
+        labeled = at.get(name_in_pass(name, LABELS), at.get(name, 0))
+        if labeled < at.get(name, 0) and labeled not in waiting_folder(plan).ends(name):
+            raise SourceError(
+                name,
+                labeled,
+                f"{at[name] - labeled:,} labels are still waiting; finish the replay with `trilith "
+                "train` and the job's label delay, or use a new store",
+            )
+
+
 def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     """Return a key for each record, such that records of the same slate have equal keys."""
     keys = plan.examples.features.slate_keys(columns)
@@ -168,7 +192,7 @@ def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
 def _splits_freely(plan: Plan) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any record."""
     features = plan.examples.features
-    return not (features.is_live or features.slate_columns)
+    return not (features.is_live or features.slate_columns or plan.train.delay)
 
 
 def _grown(batch_size: int, place: int) -> int:

@@ -4,10 +4,12 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from trilith.base.section import Count, Duration, Text, bounded, key, section, written_as
+from trilith.model.label_delay import LabelDelay
 from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
+from trilith.worker.waiting_folder import WaitingFolder
 
 
 @section
@@ -22,6 +24,10 @@ class TrainSection:
     predicts: bool = False
     # How to recognize duplicate events. None means that the stream has no duplicates.
     unique: UniqueEvents | None = None
+    # When the labels of a replay arrive. None means at once.
+    delay: LabelDelay | None = None
+    # The temporary folder for examples that wait for labels, which a job without a store uses.
+    waiting: WaitingFolder | None = None
 
     grain: Annotated[
         Literal["batch", "example", "auto"] | None, written_as(Literal["batch", "example"] | None)

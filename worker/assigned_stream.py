@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
-from trilith.ingest.sources.passes import name_in_pass
+from trilith.ingest.sources.passes import LABELS, name_in_pass
 from trilith.model.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.stream import oldest
@@ -62,6 +62,7 @@ class AssignedStream:
         quarantine: Quarantine,
         *,
         passes: int,
+        delays_labels: bool = False,
         lateness_us: int | None = None,
         max_unusable: float | None = None,
         before: AssignedStream | None = None,
@@ -98,7 +99,7 @@ class AssignedStream:
         else:
             self.ledger.begin_at(known)
         self._frozen = frozen
-        self._passes = passes
+        self._passes = [*range(passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since take_up().
         self._is_settled = False
         # By partition, the position that lagging shards must reach to catch up with the others.
@@ -160,7 +161,7 @@ class AssignedStream:
 
     def names_of(self, partition: str) -> list[str]:
         """Return a partition's name in each pass over the data."""
-        return [name_in_pass(partition, number) for number in range(self._passes)]
+        return [name_in_pass(partition, number) for number in self._passes]
 
     def account(self, outcomes: Iterable[Outcome]) -> None:
         """Add the results of trained batches to the metrics and stream offsets, in stream order."""

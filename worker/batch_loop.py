@@ -19,6 +19,7 @@ from trilith.worker.alignment import (
     Alignment,
     LeftBehindError,
 )
+from trilith.worker.delayed_labels import DelayedLabels
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.heartbeat import BEAT_S
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from trilith.worker.stages import Stages
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.waiting_folder import WaitingFolder
 
     # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[Prepared]]]
@@ -98,6 +100,7 @@ class WorkerSettings:
     learns_once: Whether to drop duplicate events.
     compensates: Whether to correct stale gradients (ADR 0070).
     make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
+    waiting: Set if labels are delayed. The folder for what was served until they arrive (ADR 0096).
     """
 
     metrics: MetricsSpec
@@ -119,6 +122,7 @@ class WorkerSettings:
     max_drift_s: float | None = None
     max_wait_s: float = MAX_WAIT_S
     make_recommender: Callable[[], Recommends] | None = None
+    waiting: WaitingFolder | None = None
 
 
 class BatchLoop:
@@ -210,8 +214,11 @@ class BatchLoop:
             learner = self._sampler.sampling(learner, client)
         if self._settings.logs:
             learner = LoggingLearner(learner, self._settings.logs)
-        if enrichers or self._settings.learns_once:
-            learner = EnrichingLearner(learner, client, self._layout, enrichers)
+        delayed = None
+        if (waiting := self._settings.waiting) is not None:
+            delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
+        if enrichers or self._settings.learns_once or delayed is not None:
+            learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
         return learner
 
     def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
@@ -231,12 +238,13 @@ class BatchLoop:
             return None
         settings, stage = self._settings, stage_of(own.partitions[0])
         drift_s = MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
+        is_exact = settings.enrichers or self._recommends or settings.waiting is not None
         membership = Membership(
             own.partitions,
             own.partitions_in_job,
             stage=int(stage is not None and stage[0] == "live"),
             batch_size=settings.batch_size,
-            drift_ticks=None if settings.enrichers or self._recommends else int(drift_s // TICK_S),
+            drift_ticks=None if is_exact else int(drift_s // TICK_S),
             timeout_s=settings.max_wait_s,
         )
         return Alignment(shard, own.generation, membership, self._stages.clock, is_over)

@@ -17,6 +17,7 @@ from trilith.model.retrieval_logs import logged_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.ps.state.names import encoded_names
+from trilith.worker.delayed_labels import NOT_SERVED, DelayedLabels
 from trilith.worker.learners import ForwardingLearner, Ready
 from trilith.worker.step import BatchState
 
@@ -54,8 +55,10 @@ class EnrichingLearner(ForwardingLearner):
         client: RoutingClient,
         layout: FeatureLayout,
         enrichers: Sequence[Enricher],
+        delayed: DelayedLabels | None = None,
     ) -> None:
         super().__init__(learner)
+        self._delayed = delayed
         # A client is not thread-safe, and the inner learner may have a second thread.
         self._client = RoutingClient(client.shards)
         self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
@@ -73,19 +76,30 @@ class EnrichingLearner(ForwardingLearner):
             and (found := keys.duplicates(self._pull)) is not None
         ):
             prepared, are_stale = _without(prepared, keys.places[found]), True
+            prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.chosen(np.flatnonzero(~found))
         updates = {} if keys is None else keys.updates()
         in_flight = [_InFlight(table, one, np.argsort(one.fids)) for table, one in updates.items()]
         state = BatchState(updates)
-        if self._enrichers:
+        delayed, arrivals = self._delayed, prepared.arrivals
+        if delayed is not None and arrivals is not None:
+            dropped, lost = delayed.unserved(prepared, arrivals)
+            if len(dropped) or len(lost):
+                prepared, are_stale = _without_labels(prepared, dropped, lost), True
+        if self._enrichers or arrivals is not None:
             batch, seen = prepared.batch, prepared.seen
+            enriched = batch
             if seen is not None and seen.batch.size:
-                examples, event_ts_us = self._enrich(seen, updates, in_flight)
-                batch = _trained_part(batch, examples, seen.learned)
+                needs_all = arrivals is not None
+                examples, event_ts_us = self._enrich(seen, updates, in_flight, needs_all=needs_all)
+                batch, enriched = _trained_part(batch, examples, seen.learned), examples.enriched()
                 if prepared.updates is not None:
                     updates |= _new_items(prepared.updates, prepared.batch.names)
                     event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)
                 state = BatchState(updates, event_ts_us, survives_drop=True)
+            if delayed is not None and arrivals is not None:
+                delayed.serve(arrivals, seen, enriched)
+                batch = delayed.as_served(prepared, arrivals, batch)
             records = InputRows(prepared.records.columns, batch.event_ts_us)
             for one in self._enrichers:
                 batch = one.as_served(batch, records)
@@ -103,7 +117,12 @@ class EnrichingLearner(ForwardingLearner):
         return outcomes
 
     def _enrich(
-        self, seen: CountedExamples, updates: dict[str, StateUpdate], in_flight: list[_InFlight]
+        self,
+        seen: CountedExamples,
+        updates: dict[str, StateUpdate],
+        in_flight: list[_InFlight],
+        *,
+        needs_all: bool,
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
         examples = Examples.for_training(
@@ -113,7 +132,7 @@ class EnrichingLearner(ForwardingLearner):
             views=seen.views,
             stores=seen.stores,
             numbers=seen.numbers,
-            needs_inputs=seen.learned is None or bool((seen.learned >= 0).any()),
+            needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
         )
         results = self._enrichment.run(examples, self._pull)
         for one, found in results:
@@ -124,7 +143,8 @@ class EnrichingLearner(ForwardingLearner):
             rule = one.rule if one.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
             in_flight.append(_InFlight(one.table, later, np.argsort(later.fids), rule))
-        return examples, max(found.event_ts_us for _, found in results)
+        times_us = [found.event_ts_us for _, found in results]
+        return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
     def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
@@ -181,8 +201,17 @@ def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
     return replace(batch, columns={**batch.columns, **filled.columns}, dense=filled.dense)
 
 
+def _without_labels(prepared: Prepared, dropped: I64, lost: I64) -> Prepared:
+    """Remove the labels at these stream positions. Those in `lost` are counted as unusable."""
+    records = prepared.records
+    rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
+    invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records
+    kept = _without(prepared, np.append(dropped, lost))
+    return replace(kept, records=replace(kept.records, invalid_records=invalid_records))
+
+
 def _without(prepared: Prepared, places: I64) -> Prepared:
-    """Remove the examples of the duplicate records at these stream positions. Replayed examples are kept."""
+    """Remove the examples of the records at these stream positions. Replayed examples are kept."""
     records, batch = prepared.records, prepared.batch
     rows = np.flatnonzero(~np.isin(records.places, places))
     kept = select(batch, np.append(rows, np.arange(batch.size - prepared.replayed, batch.size)))
@@ -194,6 +223,5 @@ def _without(prepared: Prepared, places: I64) -> Prepared:
         records=records.only(rows),
         batch=kept,
         lookups=None,
-        repeated=len(places),
         seen=None if prepared.seen is None else prepared.seen.without(places, rows),
     )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.model.assemble import select
 from trilith.worker.errors import MetricsError
 from trilith.worker.quarantine import QuarantineState
@@ -200,6 +201,9 @@ class Ledger:
             probabilities = batch.sampling.predictions(probabilities)
         if batch.served is not None:
             probabilities = np.where(np.isnan(batch.served), probabilities, batch.served)
+        as_logged = batch
+        if prepared.arrivals is not None and prepared.arrivals.is_timed_by_label:
+            batch = replace(batch, event_ts_us=records.event_ts_us)
         retrieval = self._metrics.retrieval
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
@@ -218,7 +222,7 @@ class Ledger:
         self.examples += batch.size - updates
         self.catalog_updates += updates
         if self._on_batch is not None:
-            self._on_batch(records, batch, probabilities)
+            self._on_batch(records, as_logged, probabilities)
         return batch.size - updates
 
     def _observe_events(self, batch: Batch, weights: F32) -> None:
@@ -281,6 +285,10 @@ class Ledger:
         rejected = [one for one in records.rejected if one.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
+        if prepared.arrivals is not None:
+            # A record is judged when it is shown, unless only its label is unusable.
+            count += sum(pass_of(one.partition) == LABELS for one in rejected)
+            count -= prepared.arrivals.labels
         self._usability.record(count, rejected, learned.dropped)
 
     def _record_times(self, event_ts_us: I64) -> None:

@@ -246,6 +246,7 @@ class WorkerLoop:
             settings.metrics,
             self._quarantine,
             passes=settings.passes,
+            delays_labels=settings.waiting is not None,
             lateness_us=settings.lateness_us,
             max_unusable=settings.max_unusable,
             before=before,

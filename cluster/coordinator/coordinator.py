@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, StoreError
@@ -41,6 +42,7 @@ from trilith.cluster.coordinator.stream_state import (
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
+from trilith.job.resolve_delay import waiting_folder
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
@@ -108,7 +111,7 @@ class Coordinator:
                 successor=successor,
                 is_current=is_current,
                 is_replaced=is_replaced,
-                on_kept=lambda at: partitions.keep(plan.name, at, plan.train.passes),
+                on_kept=partial(_keep, plan, partitions),
                 run_tasks=fleet.run_store_tasks,
             )
             try:
@@ -380,3 +383,10 @@ class Coordinator:
         with self._closing:
             self._end_threads()
             self.job.store.close()
+
+
+def _keep(plan: Plan, partitions: Partitions, positions: Positions) -> None:
+    """Release the records and served values that no checkpoint at these stream offsets needs."""
+    partitions.keep(plan.name, positions, plan.train.passes)
+    if plan.train.delay is not None:
+        waiting_folder(plan).keep(positions)

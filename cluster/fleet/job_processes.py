@@ -12,6 +12,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.ingest.stream.events import ReadFailures
+from trilith.job.resolve_delay import waiting_folder
 from trilith.job.stream import open_stream as stream_of_plan
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.serving.recommend.in_training import TrainingRecommender
@@ -103,6 +104,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,
         make_recommender=_make_recommender(plan),
+        waiting=None if train.delay is None else waiting_folder(plan),
     )
 
 

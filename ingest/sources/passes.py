@@ -20,18 +20,20 @@ if TYPE_CHECKING:
 
 
 # The partition names of later passes. See name_in_pass().
-_LATER = re.compile(r"(.*)#([1-9][0-9]*)", re.DOTALL)
+_LATER = re.compile(r"(.*)#([1-9][0-9]*|labels)", re.DOTALL)
+# The pass that reads each record again when its label arrives. It runs beside the first (ADR 0096).
+LABELS = -1
 
 
 def name_in_pass(partition: str, number: int) -> str:
     """Return a partition's name in a pass: unchanged in pass 0, and "name#number" in later passes."""
-    return f"{partition}#{number}" if number else partition
+    return f"{partition}#{'labels' if number == LABELS else number}" if number else partition
 
 
 def pass_of(name: str) -> int:
     """Return the number of the pass that a partition name belongs to."""
     found = _LATER.fullmatch(name)
-    return int(found[2]) if found else 0
+    return 0 if found is None else LABELS if found[2] == "labels" else int(found[2])
 
 
 def name_in_source(name: str) -> str:

@@ -34,6 +34,8 @@ _MAX_RECORD_CHARS = 1_000
 # training example that is not counted. SHOWN and ACTED mark count-only records.
 COUNTER = "tally"
 NOT, SHOWN, ACTED = "not", "shown", "acted"
+# The prefix of the columns that Trilith adds to records for its own use.
+INTERNAL = "@trilith:"
 # The maximum length of a chunk that skips offsets without records.
 _LOST_AT_ONCE = 65_536
 _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
@@ -286,7 +288,7 @@ def reject_rows(
 def row_text(columns: pa.RecordBatch, row: int) -> str:
     """Return a row as JSON, cut to 1,000 characters. Never raises."""
     named = zip(columns.schema.names, columns.columns, strict=True)
-    record = {name: python_value(column[row]) for name, column in named}
+    record = {name: python_value(own[row]) for name, own in named if not name.startswith(INTERNAL)}
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
 
 

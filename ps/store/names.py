@@ -9,6 +9,7 @@ snapshots/NAME.snapshot                        a checkpoint that retention never
 model.definition                               the job keys that concern the model
 serving.models                                 the models to serve, if the job has several
 guard.state                                    the guard's baseline of normal behavior
+waiting/…                                      what a replay served, until the labels arrive
 store.lock                                     held by the live writer (local stores only)
 *.tmp-…                                        a file being written; never read
 """
@@ -30,6 +31,7 @@ DEFINITION = "model.definition"
 SERVING = "serving.models"
 LOCK = "store.lock"
 GUARD = "guard.state"
+WAITING = "waiting"
 # The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
 
@@ -108,7 +110,7 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file(snapshot))
-    return name in expected
+    return name in expected or name.startswith(f"{WAITING}/")
 
 
 def is_snapshot_name(name: str) -> bool:

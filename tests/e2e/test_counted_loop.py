@@ -75,7 +75,9 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
     names, responded = list[str](), answered_batches(monkeypatch)
     served, learned = Bits(), Bits()
 
-    def counting(learner: Learner, client: Any, layout: Any, enrichers: Any) -> EnrichingLearner:
+    def counting(
+        learner: Learner, client: Any, layout: Any, enrichers: Any, _: Any
+    ) -> EnrichingLearner:
         names[:] = enrichers[-1].names
         return EnrichingLearner(Watched(learner, learned, len(names)), client, layout, enrichers)
 

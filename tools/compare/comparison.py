@@ -17,6 +17,7 @@ from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import learn_here
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.tools.compare.trials import Trial
+from trilith.worker.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
     import threading
@@ -67,6 +68,7 @@ def training_only(plan: Plan) -> Plan:
         workers=1,
         standbys=0,
         quarantine=None,
+        waiting=None if plan.train.delay is None else WaitingFolder(),
         metrics=replace(plan.train.metrics, frozen_s=None),
     )
     return replace(
@@ -147,6 +149,7 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
         train.max_examples,
         train.max_jump_s,
         train.replay,
+        train.delay,
         train.metrics.columns,
     )
 

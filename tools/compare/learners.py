@@ -182,7 +182,7 @@ class _Learner:
         """Record a batch's predictions. Runs in the worker's thread."""
         self._examples += batch.size
         self._learning_s = thread_cpu_s()
-        if batch.labels is None or not batch.size or pass_of(records.partitions[0]):
+        if batch.labels is None or not batch.size or pass_of(records.partitions[0]) > 0:
             return
         labels, weights = batch.labels, batch.example_counts(batch.labels)
         if labels.ndim > 1:

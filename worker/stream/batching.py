@@ -103,12 +103,14 @@ def batches_of_slates(
     size_at: Callable[[int], int],
     stop: int | None,
     sizes: Sizes | None = None,
+    cut_at: Callable[[MicroBatch, int], int] | None = None,
 ) -> Iterator[MicroBatch]:
     """Yield batches of as many whole slates as fit, but at least one. Overlapping slates stay together.
 
     pieces: Chunks of records that do not split any slate (worker.stream.slates).
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
+    cut_at: Returns a position by which a batch must end, given the next records and the batch size.
     """
     if stop == 0:
         return
@@ -124,7 +126,10 @@ def batches_of_slates(
             before, at = examples_before(held, sizes)[cuts - held.begin], 0
             last = int(np.searchsorted(cuts, limit, "right")) - 1
             while at < len(cuts) - 1:
-                full = int(np.searchsorted(before, before[at] + size_at(held.begin), "right")) - 1
+                size = size_at(held.begin)
+                full = int(np.searchsorted(before, before[at] + size, "right")) - 1
+                if cut_at is not None:
+                    full = min(full, int(np.searchsorted(cuts, cut_at(held, size), "right")) - 1)
                 if piece is not None and full == len(cuts) - 1 and held.end < limit:
                     break  # The next piece may add to this batch.
                 upto = min(max(full, at + 1), last)

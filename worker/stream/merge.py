@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_MOST_OPEN = 32
+MOST_OPEN = 32
 _WAITING_RECORDS = 1 << 18
 
 
@@ -54,7 +54,7 @@ def merged(
     feeds: Sequence[Feed],
     place: int,
     *,
-    most_open: int = _MOST_OPEN,
+    most_open: int = MOST_OPEN,
     waiting_records: int = _WAITING_RECORDS,
     wait: Wait | None = None,
     on_broken: Callable[[SourceError], object] | None = None,

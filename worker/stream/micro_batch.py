@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.arrow import concatenated, where
+from trilith.ingest.joiner.delayed import OFFSET, column_of
 from trilith.ingest.stream.events import RejectedRecord, row_text
 from trilith.ps.stream import Span
 
@@ -98,6 +99,8 @@ class MicroBatch:
         """Return each row's source partition, as an index into `partitions`, and its offset in that partition."""
         at = self.places - self.begin
         numbers = np.zeros(len(at), np.int32) if self.origins is None else self.origins[at]
+        if OFFSET in self.columns.schema.names:
+            return numbers, column_of(self.columns, OFFSET)
         return numbers, self.offsets_of(at)
 
     def item_indices(self) -> I64:

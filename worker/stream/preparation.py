@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, column_of, with_columns
+from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.ingest.stream.events import (
     NO_TIME,
     NOT,
@@ -20,6 +22,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
+from trilith.worker.stream.delayed import Arrivals, is_labeled
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch, IdTexts, Lookup
     from trilith.model.catalog_updates import UpdateRule
     from trilith.model.explode import ExplodeSpec
+    from trilith.model.label_delay import LabelDelay
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
 
@@ -100,6 +104,7 @@ class Prepared:
     keys: The deduplication keys of all usable records, including those that negative sampling dropped.
     seen: The examples that update count and sequence features, until worker.enrichment fills in the features.
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
+    arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
     """
 
     records: MicroBatch
@@ -111,6 +116,7 @@ class Prepared:
     repeated: int = 0
     seen: CountedExamples | None = None
     updates: CatalogUpdates | None = None
+    arrivals: Arrivals | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
@@ -138,7 +144,7 @@ class Prepared:
         left = np.flatnonzero(np.isin(self.records.places, good.places))
         batch = select(self.batch, left)
         kept = Prepared(good, batch, self.retimed, repeated=self.repeated, updates=self.updates)
-        return kept, left
+        return replace(kept, arrivals=self.arrivals), left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
         """Split the batch into views of n records. Requires one example per record and no corrected times."""
@@ -154,13 +160,15 @@ def prepare(
     clock: Clock,
     batch_size: int | None = None,
     unique: UniqueEvents | None = None,
+    delay: LabelDelay | None = None,
 ) -> Iterator[Prepared]:
     """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
 
     Micro-batches larger than `batch_size` are prepared at once and then split, which makes small batches much
     cheaper. Raises model.errors.FeatureError if the records lack a column that the features need.
+    delay: Set if the stream comes from worker.stream.delayed.
     """
-    for prepared in _whole(stream, examples, clock, batch_size, unique):
+    for prepared in _whole(stream, examples, clock, batch_size, unique, delay):
         if examples.sampling is not None:
             records, batch, rows = sampled(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
@@ -176,10 +184,13 @@ def _whole(
     clock: Clock,
     batch_size: int | None,
     unique: UniqueEvents | None,
+    delay: LabelDelay | None,
 ) -> Iterator[Prepared]:
     """Convert micro-batches of raw records to training batches, without negative sampling."""
     for raw in stream:
-        if batch_size is None or raw.end - raw.begin <= batch_size:
+        if delay is not None:
+            yield _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
+        elif batch_size is None or raw.end - raw.begin <= batch_size:
             yield _prepared(raw, examples, clock, unique)
         elif (raw.event_ts_us < 0).any():
             # Replacement times depend on the batch, so split first.
@@ -190,7 +201,11 @@ def _whole(
 
 
 def _prepared(
-    raw: MicroBatch, examples: ExampleSpec, clock: Clock, unique: UniqueEvents | None
+    raw: MicroBatch,
+    examples: ExampleSpec,
+    clock: Clock,
+    unique: UniqueEvents | None,
+    arrivals: Arrivals | None = None,
 ) -> Prepared:
     records = raw if examples.explode is None else exploded(raw, examples.explode)
     retimed = 0
@@ -203,6 +218,9 @@ def _prepared(
     event_ts_us = records.event_ts_us
     if isinstance(examples.event_time, OffsetClock):
         event_ts_us = examples.event_time.of(records.places)
+    elif arrivals is not None:
+        shown_us = column_of(records.columns, SHOWN_AT)
+        event_ts_us = np.where(is_labeled(records.columns), shown_us, event_ts_us)
     assembled = examples.assemble(
         records.columns, event_ts_us, records.spans, ingest_us=clock.now_us()
     )
@@ -222,14 +240,18 @@ def _prepared(
         columns, _ = examples.features.with_computed(good.columns)
         texts = id_texts(examples.named, columns, examples.features.missing)
         batch = replace(batch, names=texts)
-    keys = None if unique is None else unique.keys(raw, good.places, batch.event_ts_us)
     features, seen = examples.features, None
-    if features.is_live:
+    labeled = None if arrivals is None else is_labeled(good.columns)
+    new = slice(None) if labeled is None else ~labeled
+    keys = None if unique is None else unique.keys(raw, good.places[new], batch.event_ts_us[new])
+    if features.is_live or arrivals is not None:
         seen = (
             CountedExamples(batch, good.slate_starts, good.places, numbers=numbers)
             if batch.size
             else None
         )
+        if seen is not None and labeled is not None:
+            seen = _as_arrived(seen, labeled, good.event_ts_us)
         if counters is not None and features.counts_actions:
             seen = _with_counters(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
@@ -242,7 +264,37 @@ def _prepared(
         if seen is not None and raw.ranks is not None:
             seen = seen._replace(batch=replace(seen.batch, ranks=raw.ranks_at(seen.places)))
     updates = None if described is None else described.updates
-    return Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates)
+    prepared = Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates)
+    return prepared if arrivals is None else _only_labeled(prepared, arrivals)
+
+
+def _as_arrived(seen: CountedExamples, labeled: Bool, arrived_us: I64) -> CountedExamples:
+    """Count a view when an example is shown, and its outcomes when its label arrives, as the joiner does."""
+    labels, numbers = np.array(seen.batch.labels), seen.numbers
+    labels[~labeled] = 0
+    return seen._replace(
+        batch=replace(seen.batch, labels=labels, event_ts_us=arrived_us),
+        numbers=None if numbers is None else np.where(labeled[:, None], numbers, np.nan),
+        views=~labeled,
+    )
+
+
+def _only_labeled(prepared: Prepared, arrivals: Arrivals) -> Prepared:
+    """Train only on the examples whose labels have arrived. Unusable records were counted when shown."""
+    records, rows = prepared.records, np.flatnonzero(is_labeled(prepared.records.columns))
+    records = replace(
+        records.only(rows),
+        invalid_records=[
+            one for one in records.invalid_records if pass_of(one.record.partition) != LABELS
+        ],
+        skipped=max(0, records.skipped - arrivals.labels + int(arrivals.is_labeled.sum())),
+    )
+    batch, seen = select(prepared.batch, rows), prepared.seen
+    if prepared.batch.names is not None and len(rows):
+        fids = np.concatenate([column.fids for column in batch.columns.values()])
+        batch = replace(batch, names=prepared.batch.names.among(fids))
+    seen = None if seen is None else seen.learning(rows)
+    return replace(prepared, records=records, batch=batch, seen=seen, arrivals=arrivals)
 
 
 class _Described(NamedTuple):
@@ -261,7 +313,9 @@ def _without_updates(
 ) -> tuple[MicroBatch, Sequence[BadRow], _Described | None]:
     """Take the valid catalog updates out of the rows that are no examples. Also return the other bad rows."""
     rows = np.array([one.row for one in bad])
-    rows = rows[rule.matches(records.only(rows).columns)]
+    if SHOWN_AT in records.columns.schema.names:
+        rows = rows[~is_labeled(records.columns)[rows]]
+    rows = rows[rule.matches(records.only(rows).columns)] if len(rows) else rows
     if not len(rows):
         return records, bad, None
     found = examples.assemble_updates(records.only(rows).columns, event_ts_us[rows])
@@ -331,7 +385,7 @@ def _read_before_counted(seen: CountedExamples) -> CountedExamples:
         seen.places[rows],
         np.argsort(order)[:n],
         None if numbers is None else np.where(is_counted[:, None], numbers[rows], np.nan),
-        is_counted,
+        is_counted if seen.views is None else is_counted & seen.views[rows],
     )
 
 
@@ -385,10 +439,14 @@ def exploded(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
         row: shown(records.columns.column(rejection.column)[row])
         for row, rejection in found.rejections.items()
     }
+    columns = found.columns
+    if SHOWN_AT in records.columns.schema.names:
+        kept = (column_of(records.columns, name)[found.records] for name in COLUMNS)
+        columns = with_columns(columns, *kept)
     return replace(
         records.reject(reasons, values),
         places=records.places[found.records],
-        columns=found.columns,
+        columns=columns,
         event_ts_us=records.event_ts_us[found.records],
         slates=records.slates_at(found.records),
     )

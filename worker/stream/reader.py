@@ -31,7 +31,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.ps.stream import oldest
 from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, aligned
 from trilith.worker.stream.batching import batches, batches_of_slates
-from trilith.worker.stream.merge import Feed, merged
+from trilith.worker.stream.merge import MOST_OPEN, Feed, merged
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 from trilith.worker.stream.slates import with_slates
 from trilith.worker.stream.transient_errors import read_with_retries
@@ -67,6 +67,10 @@ class StreamReader:
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
     windows: Keeps the stream aligned with other workers in event time.
     """
+
+    _most_open = MOST_OPEN
+    # See worker.stream.batching.batches_of_slates.
+    _cut_at: Callable[[MicroBatch, int], int] | None = None
 
     def __init__(
         self,
@@ -184,14 +188,17 @@ class StreamReader:
         ]
         source = live(self._source) if limits is None else None
         wait = None if source is None else partial(self._wait, source)
-        pieces = merged(feeds, place, wait=wait, on_broken=self._on_broken)
+        pieces = merged(
+            feeds, place, most_open=self._most_open, wait=wait, on_broken=self._on_broken
+        )
         if self._slate_keys is not None:
             pieces = with_slates(pieces, self._slate_keys)
         if self._windows is not None and limits is None:
             pieces = aligned(pieces, self._windows, self._cutting)
         try:
-            if self._slate_keys is not None:
-                yield from batches_of_slates(pieces, self._size_at, stop, self._sizes)
+            if self._slate_keys is not None or self._cut_at is not None:
+                size_at = self._size
+                yield from batches_of_slates(pieces, size_at, stop, self._sizes, self._cut_at)
                 return
             yield from batches(pieces, place, self._batch_size, stop, self._sizes, self._at_once)
         except SourceError as error:

@@ -1,0 +1,135 @@
+"""The join of a labeled log with itself: its records again, in the order in which their labels arrived.
+
+A record already holds its label, so no keys are matched. It only waits in the joiner's segments (ADR 0096).
+"""
+
+from __future__ import annotations
+
+import heapq
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array, encoded
+from trilith.ingest.joiner.segments import Segments
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, INTERNAL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.arrays import I64, U64
+
+# The int64 columns that a replay adds to each record. KNOWN is the label's arrival time, or NOT_YET in the
+# copy that is only shown. SHOWN_AT is the event time, and OFFSET is the record's offset in its source.
+# All labels of the records before the offset OLDEST came earlier in the stream.
+KNOWN, SHOWN_AT, OFFSET, OLDEST = COLUMNS = tuple(
+    INTERNAL + name for name in ("known_us", "shown_us", "offset", "oldest")
+)
+NOT_YET, NONE_LEFT = -1, int(np.iinfo(np.int64).max)
+
+
+def with_columns(records: pa.RecordBatch, *values: I64) -> pa.RecordBatch:
+    """Append the values of the first COLUMNS to the records."""
+    names = [*records.schema.names, *COLUMNS[: len(values)]]
+    return pa.RecordBatch.from_arrays([*records.columns, *map(arrow_array, values)], names=names)
+
+
+def column_of(records: pa.RecordBatch, name: str) -> I64:
+    """Return one of COLUMNS. A batch without rows need not have it."""
+    if not records.num_rows:
+        return np.empty(0, np.int64)
+    values: I64 = records.column(name).to_numpy()
+    return values
+
+
+class _Run(NamedTuple):
+    """The waiting records of one chunk, sorted by arrival time. The first two fields order the heap."""
+
+    next_us: int
+    first_offset: int
+    segment: int
+    known_us: I64
+    ties: U64
+    places: I64
+
+
+class WaitingRecords:
+    """Records that wait for their labels, in memory or in a temporary folder. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._segments = Segments(self._load)
+        self._runs: list[_Run] = []
+        self._resources = ExitStack()
+        self._folder: Path | None = None
+        # The first segment that is not on disk.
+        self._saved = 0
+
+    def close(self) -> None:
+        self._resources.close()
+
+    def add(
+        self, records: pa.RecordBatch, known_us: I64, shown_us: I64, offsets: I64, ties: U64
+    ) -> None:
+        """Hold records until `known_us`. Labels that arrive at the same time are ordered by `ties`."""
+        if records.num_rows:
+            segment, begin = self._segments.add(with_columns(records, known_us, shown_us, offsets))
+            order = np.argsort(known_us, kind="stable")
+            head = int(known_us[order[0]]), int(offsets[0]), segment
+            heapq.heappush(self._runs, _Run(*head, known_us[order], ties[order], begin + order))
+
+    def release(self, until_us: int, memory_bytes: int) -> Iterator[pa.RecordBatch]:
+        """Yield the records whose labels arrive by `until_us`, in that order and with all COLUMNS.
+
+        The records that still wait are moved to disk if they take more than `memory_bytes`.
+        """
+        oldest = min((run.first_offset for run in self._runs), default=0)
+        if due := sorted(self._take_due(until_us), key=lambda run: run.first_offset):
+            order = np.lexsort(
+                (np.concatenate([r.ties for r in due]), np.concatenate([r.known_us for r in due]))
+            )
+            segments = np.repeat([r.segment for r in due], [len(r.places) for r in due])[order]
+            places = np.concatenate([run.places for run in due])[order]
+            for at in range(0, len(order), DEFAULT_CHUNK_ROWS):
+                own = slice(at, at + DEFAULT_CHUNK_ROWS)
+                rows = self._segments.take(segments[own], places[own])
+                self._segments.release(segments[own])
+                before = np.full(rows.num_rows, oldest)
+                if until_us == NONE_LEFT and own.stop >= len(order):
+                    before[-1] = NONE_LEFT
+                yield rows.append_column(OLDEST, arrow_array(before))
+                self._spill(memory_bytes)
+        self._spill(memory_bytes)
+
+    def _take_due(self, until_us: int) -> Iterator[_Run]:
+        while self._runs and self._runs[0].next_us <= until_us:
+            run = heapq.heappop(self._runs)
+            count, arrays = int(np.searchsorted(run.known_us, until_us, "right")), run[3:]
+            yield _Run(*run[:3], *(one[:count] for one in arrays))  # type: ignore[arg-type]
+            if count < len(run.places):
+                rest = _Run(int(run.known_us[count]), *run[1:3], *(one[count:] for one in arrays))  # type: ignore[arg-type]
+                heapq.heappush(self._runs, rest)
+
+    def _spill(self, memory_bytes: int) -> None:
+        for number in self._segments.take_gone():
+            if number < self._saved:
+                self._file(number).unlink(missing_ok=True)
+        if self._segments.n_bytes > memory_bytes:
+            for number, rows in self._segments.full(self._saved):
+                self._file(number).write_bytes(encoded(rows))
+            self._saved = self._segments.newest
+            self._segments.forget(memory_bytes)
+
+    def _load(self, number: int) -> pa.RecordBatch:
+        # Mapped, because labels in random order take a few rows from each of many segments.
+        with pa.memory_map(str(self._file(number))) as file:
+            return pa.ipc.open_stream(file).read_next_batch()
+
+    def _file(self, number: int) -> Path:
+        if self._folder is None:
+            folder = tempfile.TemporaryDirectory(prefix="trilith-waiting-")
+            self._folder = Path(self._resources.enter_context(folder))
+        return self._folder / str(number)

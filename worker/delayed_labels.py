@@ -1,0 +1,143 @@
+"""Serve each example of a replay when it is shown, and train on it as served when its label arrives."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.errors import WorkerError
+from trilith.ingest.sources.passes import LABELS, pass_of
+from trilith.model.assemble import select
+from trilith.model.batch import Inputs
+from trilith.model.lookup import LookupBuilder
+from trilith.model.loss import loss_of
+from trilith.ps.client import RoutingClient
+from trilith.worker.served_values import ServedValues
+from trilith.worker.waiting_folder import SEGMENT_RECORDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.base.arrays import I64
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureLayout
+    from trilith.model.features.enricher import Enricher
+    from trilith.model.model import Model
+    from trilith.ps.stream import Span
+    from trilith.worker.stream.delayed import Arrivals
+    from trilith.worker.stream.preparation import CountedExamples, Prepared
+    from trilith.worker.waiting_folder import WaitingFolder
+
+NOT_SERVED = (
+    "its served features are missing, because the store's folder `waiting` was deleted or the job's "
+    "features changed while its label was waiting"
+)
+
+
+class DelayedLabels:
+    """The steps that worker.enrichment adds for a replay with delayed labels (ADR 0096). Not thread-safe.
+
+    Served values are saved before the push that covers their records, so every checkpoint finds them.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        client: RoutingClient,
+        layout: FeatureLayout,
+        enrichers: Sequence[Enricher],
+        folder: WaitingFolder,
+    ) -> None:
+        self._model, self._loss, self._folder = model, loss_of(model), folder
+        self._client = RoutingClient(client.shards)
+        self._lookups = LookupBuilder(layout.tables)
+        self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
+        # For each partition of labels: the segment of its oldest waiting record, and the offset of that news.
+        self._oldest: dict[str, tuple[int, int]] = {}
+
+    def unserved(self, prepared: Prepared, arrivals: Arrivals) -> tuple[I64, I64]:
+        """Return the stream positions of labels whose record was dropped when shown, and of those it was lost."""
+        usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
+        is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
+        is_usable = np.isin(arrivals.places, usable)
+        for span, rows in _by_partition(arrivals, labels=True):
+            offsets = arrivals.offsets[rows]
+            with _on_disk():
+                is_saved, dropped = self._values.find(span.partition, offsets)
+            # Records that are shown in this batch have no values yet.
+            for shown, own in _by_partition(arrivals, labels=False):
+                if span.partition.startswith(f"{shown.partition}#"):
+                    is_here = (shown.begin <= offsets) & (offsets < shown.end)
+                    is_served = np.isin(offsets, arrivals.offsets[own[is_usable[own]]])
+                    is_saved[is_here], dropped[is_here] = is_served[is_here], ~is_served[is_here]
+            is_dropped[rows], is_lost[rows] = dropped, ~is_saved & ~dropped
+        return arrivals.places[is_dropped & is_usable], arrivals.places[is_lost & is_usable]
+
+    def serve(self, arrivals: Arrivals, seen: CountedExamples | None, enriched: Batch) -> None:
+        """Predict the shown examples with the current weights, and save what was served.
+
+        enriched: The examples of `seen` with their stateful features.
+        """
+        places = np.empty(0, np.int64) if seen is None else seen.places
+        records = arrivals.rows_of(places)
+        is_shown = ~arrivals.is_labeled[records] & (True if seen is None else seen.groups >= 0)
+        shown = np.flatnonzero(is_shown)
+        shown = shown[np.argsort(places[shown], kind="stable")]
+        batch, records = replace(select(enriched, shown), labels=None), records[shown]
+        predictions = np.empty(0, np.float32)
+        if batch.size:
+            lookups = self._lookups.build(batch)
+            fids = {table: lookup.fids for table, lookup in lookups.items()}
+            pulled = self._client.begin_pull(fids, dense=True).result()
+            logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
+            predictions = self._loss.predictions(logits)
+        batch = replace(batch, served=predictions)
+        for span, rows in _by_partition(arrivals, labels=False):
+            own = np.flatnonzero(np.isin(records, rows))
+            with _on_disk():
+                self._values.put(span, arrivals.offsets[records[own]], select(batch, own))
+
+    def as_served(self, prepared: Prepared, arrivals: Arrivals, batch: Batch) -> Batch:
+        """Return the training batch with the stateful features and predictions that were served."""
+        assert batch.labels is not None  # noqa: S101  # a training batch has labels
+        batch = replace(batch, served=np.full_like(batch.labels, np.nan))
+        records, items = arrivals.rows_of(prepared.records.places), prepared.records.item_indices()
+        for span, rows in _by_partition(arrivals, labels=True):
+            own = np.flatnonzero(np.isin(records, rows))
+            offsets = arrivals.offsets[records[own]]
+            with _on_disk():
+                batch = self._values.restored(batch, own, span.partition, offsets, items[own])
+                self._release(span, int(arrivals.oldest[rows].max(initial=0)))
+        return batch
+
+    def _release(self, span: Span, oldest: int) -> None:
+        """Mark the segments before the source offset `oldest` as unneeded after this span of labels."""
+        segment, position = self._oldest.get(span.partition, (0, 0))
+        if oldest // SEGMENT_RECORDS > segment:
+            if self._folder.is_temporary:
+                # There are no checkpoints, and a standby is less than a segment behind.
+                self._folder.keep({span.partition: position})
+            self._folder.mark_done(span.partition, oldest, span.end)
+            self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
+
+
+def _by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:
+    """Yield the spans of either labels or shown records, each with the indices of its rows."""
+    for span in arrivals.spans:
+        if (pass_of(span.partition) == LABELS) == labels:
+            number = arrivals.partitions.index(span.partition)
+            yield span, np.flatnonzero(arrivals.origins == number)
+
+
+@contextmanager
+def _on_disk() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise WorkerError(
+            f"cannot keep served predictions until their labels arrive: {error}; free some disk "
+            "space, or move the store (without a store, set TMPDIR)"
+        ) from error

@@ -1,0 +1,144 @@
+"""Files that hold each shown example's prediction and stateful features, addressed by its source offset.
+
+A segment's file is an array of 32-bit words. It begins with one word per record: 0 if the record was not
+shown, _DROPPED, or the position of its first row. A row has the record's number, the predictions, the numeric
+inputs, and the position and count of the IDs of each stateful feature. Rows are only appended.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+from xxhash import xxh3_64_hexdigest
+
+from trilith.model.batch import Batch, FidColumn
+from trilith.worker.waiting_folder import SEGMENT_RECORDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.base.arrays import I64, U32, Bool
+    from trilith.model.features import FeatureLayout
+    from trilith.model.features.enricher import Enricher
+    from trilith.ps.stream import Span
+    from trilith.worker.waiting_folder import WaitingFolder
+
+_DROPPED = 1
+_WORD = 4
+
+
+class ServedValues:
+    """The served values of one model's examples. Methods raise OSError if the folder is unusable."""
+
+    def __init__(
+        self,
+        folder: WaitingFolder,
+        layout: FeatureLayout,
+        enrichers: Sequence[Enricher],
+        heads: int,
+    ) -> None:
+        self._folder = folder
+        self._ids = [*dict.fromkeys(name for one in enrichers for name in one.id_columns)]
+        self._numbers = layout.dense_width if enrichers else 0
+        self._served = slice(1, 1 + max(heads, 1))
+        self._dense = slice(self._served.stop, self._served.stop + self._numbers)
+        self._width = self._dense.stop + 2 * len(self._ids)
+        # Values that were saved with other features count as lost.
+        self._layout = xxh3_64_hexdigest(repr((self._width, self._ids, layout.numbers)).encode())
+
+    def put(self, span: Span, offsets: I64, batch: Batch) -> None:
+        """Save examples with their `served` predictions, and mark the span's other records as dropped.
+
+        offsets: The ascending offsets of the examples' records.
+        """
+        for first in range(span.begin - span.begin % SEGMENT_RECORDS, span.end, SEGMENT_RECORDS):
+            begin, end = max(span.begin, first), min(span.end, first + SEGMENT_RECORDS)
+            own = slice(*np.searchsorted(offsets, (begin, end)).tolist())
+            file = self._file(span.partition, first // SEGMENT_RECORDS)
+            if not file.parent.exists():
+                file.parent.mkdir(parents=True, exist_ok=True)
+            self._folder.mark_needed(span.partition, first // SEGMENT_RECORDS)
+            with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
+                at = max(SEGMENT_RECORDS, -(-out.seek(0, os.SEEK_END) // _WORD))
+                words = self._words(batch.part(own, ()), offsets[own] - first, at)
+                index = np.full(end - begin, _DROPPED, np.uint32)
+                records, rows = np.unique(offsets[own], return_index=True)
+                index[records - begin] = at + rows * self._width
+                for position, values in ((at, words), (begin - first, index)):
+                    out.seek(position * _WORD)
+                    out.write(values.tobytes())
+
+    def find(self, partition: str, offsets: I64) -> tuple[Bool, Bool]:
+        """Return masks of the records whose values are saved, and of those that were dropped when shown."""
+        is_saved, is_dropped = np.zeros((2, len(offsets)), np.bool_)
+        for own, records, words in self._segments(partition, offsets):
+            starts = words[records].astype(np.int64)
+            # After a power failure, the index may point to a row that was never written.
+            is_within = (starts > _DROPPED) & (starts + self._width <= len(words))
+            is_saved[own] = is_within & (words[starts * is_within] == records + 1)
+            is_dropped[own] = starts == _DROPPED
+        return is_saved, is_dropped
+
+    def restored(self, batch: Batch, rows: I64, partition: str, offsets: I64, items: I64) -> Batch:
+        """Return the batch with the saved values in `rows`. `items` is each row's index in its record."""
+        assert batch.served is not None  # noqa: S101  # the caller has allocated it
+        served, dense, columns = batch.served.copy(), batch.dense.copy(), dict(batch.columns)
+        for own, records, words in self._segments(partition, offsets):
+            starts = words[records] + items[own] * self._width
+            found = words[starts[:, None] + np.arange(self._width)]
+            served.reshape(batch.size, -1)[rows[own]] = found[:, self._served].view(np.float32)
+            dense[rows[own], : self._numbers] = found[:, self._dense].view(np.float32)
+            chosen = np.arange(batch.size)
+            chosen[rows[own]] = batch.size + np.arange(len(own))
+            for name, at in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
+                ids = _ids_at(words, *found[:, at : at + 2].astype(np.int64).T)
+                ids = FidColumn(ids.fids) if columns[name].offsets is None else ids
+                columns[name] = FidColumn.concatenated([columns[name], ids]).take(chosen)
+        return replace(batch, served=served, dense=dense, columns=columns)
+
+    def _words(self, batch: Batch, records: I64, at: int) -> U32:
+        """Return the rows of a batch followed by its IDs, to be written at the position `at`."""
+        assert batch.served is not None  # noqa: S101  # the caller has predicted
+        rows = np.empty((batch.size, self._width), np.uint32)
+        rows[:, 0] = records + 1
+        served = rows[:, self._served].view(np.float32)
+        served[:] = batch.served.reshape(served.shape)
+        rows[:, self._dense].view(np.float32)[:] = batch.dense[:, : self._numbers]
+        parts, at = [rows.reshape(-1)], at + rows.size
+        for name, place in zip(self._ids, range(self._dense.stop, self._width, 2), strict=True):
+            column = batch.columns[name]
+            rows[:, place] = at + 2 * (np.cumsum(column.lengths) - column.lengths)
+            rows[:, place + 1] = column.lengths
+            parts.append(np.ascontiguousarray(column.fids).view(np.uint32))
+            at += len(parts[-1])
+        return np.concatenate(parts)
+
+    def _segments(self, partition: str, offsets: I64) -> Iterator[tuple[I64, I64, U32]]:
+        """Yield each existing segment's indices into `offsets`, their record numbers, and its words."""
+        numbers, records = np.divmod(offsets, SEGMENT_RECORDS)
+        for number in np.unique(numbers).tolist():
+            try:
+                file = self._file(partition, number).open("rb")
+            except FileNotFoundError:
+                continue
+            with file:
+                if not (size := file.seek(0, os.SEEK_END) // _WORD):
+                    continue
+                # Mapped for one batch only, so that waiting examples take no memory.
+                data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+            own = np.flatnonzero((numbers == number) & (records < size))
+            yield own, records[own], np.frombuffer(data, np.uint32, size)
+
+    def _file(self, partition: str, segment: int) -> Path:
+        return self._folder.of(partition) / f"{segment}.{self._layout}"
+
+
+def _ids_at(words: U32, starts: I64, counts: I64) -> FidColumn:
+    ends = np.cumsum(counts)
+    places = np.repeat(starts - 2 * (ends - counts), 2 * counts) + np.arange(2 * counts.sum())
+    return FidColumn(words[places].view(np.uint64), np.append(0, ends))

@@ -1,0 +1,291 @@
+"""Read a log as it would have arrived: each record once when it is shown, and again with its label (ADR 0096).
+
+The second copies of a partition's records form a partition of their own. The usual merge by time, alignment
+and stream offsets then apply to both.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.joiner.delayed import (
+    KNOWN,
+    NONE_LEFT,
+    NOT_YET,
+    OLDEST,
+    SHOWN_AT,
+    WaitingRecords,
+    column_of,
+    with_columns,
+)
+from trilith.ingest.sources.passes import LABELS, name_in_pass, name_in_source, pass_of
+from trilith.ingest.stream.event_times import BEFORE_ALL, TimedChunk
+from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replaced
+from trilith.ingest.stream.hashing import mixed
+from trilith.model.slates import is_in_slate
+from trilith.model.values import shown
+from trilith.ps.stream import Span, oldest
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.slates import cuts_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I32, I64, U64, Bool
+    from trilith.ingest.stream.events import Source
+    from trilith.model.event_time import EventTimeSpec, OffsetClock
+    from trilith.model.label_delay import LabelDelay
+    from trilith.ps.stream import Spans
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.slates import SlateKeys
+    from trilith.worker.waiting_folder import WaitingFolder
+
+# The memory for the waiting records of all open partitions.
+MEMORY_BYTES = 64 << 20
+# A batch is predicted before its labels are trained on. So it ends before a record that is shown later than
+# 1/_SLACK of a label's delay after that label, once it has _LEAST_RECORDS records.
+_SLACK, _LEAST_RECORDS = 10, 64
+
+
+class Arrivals(NamedTuple):
+    """Where the rows of a batch come from, before any were rejected or expanded.
+
+    places: Each row's index in the stream. origins: Its partition, as an index into `partitions`.
+    offsets, oldest: See ingest.joiner.delayed. spans: The batch's offset ranges.
+    is_timed_by_label: Whether metric windows follow the arrival of labels, because event times are unordered.
+    """
+
+    partitions: tuple[str, ...]
+    spans: Spans
+    places: I64
+    origins: I32
+    offsets: I64
+    oldest: I64
+    is_labeled: Bool
+    is_timed_by_label: bool
+
+    @classmethod
+    def of(cls, raw: MicroBatch, delay: LabelDelay) -> Arrivals:
+        (origins, offsets), columns = raw.sources(), raw.columns
+        head = raw.partitions, raw.spans, raw.places, origins, offsets, column_of(columns, OLDEST)
+        return cls(*head, is_labeled(columns), delay.known_at is not None)
+
+    @property
+    def labels(self) -> int:
+        """The number of offsets that the batch covers in the partitions of labels."""
+        return sum(one.end - one.begin for one in self.spans if pass_of(one.partition) == LABELS)
+
+    def rows_of(self, places: I64) -> I64:
+        return np.searchsorted(self.places, places)
+
+
+def is_labeled(columns: pa.RecordBatch) -> Bool:
+    """Return a mask of the rows that are the labeled copies of their records."""
+    return column_of(columns, KNOWN) > NOT_YET
+
+
+class DelayedReader(StreamReader):
+    """A StreamReader that also yields each record when its label arrives. The source must be finite."""
+
+    # Reopening a partition of labels would read its source again from the start.
+    _most_open = 512
+
+    def __init__(
+        self,
+        source: Source,
+        event_time: EventTimeSpec | OffsetClock,
+        *,
+        delay: LabelDelay,
+        folder: WaitingFolder | None,
+        slate_keys: SlateKeys | None = None,
+        **options: Any,
+    ) -> None:
+        """Create the reader. `folder` remembers where partitions ended, and is None if no run can resume."""
+        keys = None if slate_keys is None else self._keys_by_arrival
+        super().__init__(source, event_time, slate_keys=keys, **options)
+        self._delay, self._folder, self._keys_of = delay, folder, slate_keys
+        self._cut_at = _fresh_until
+        self._ends: dict[str, list[int]] = {}
+        self._open = 0
+
+    def read(
+        self,
+        partitions: Sequence[str],
+        states: Sequence[Mapping[str, int]],
+        *,
+        place: int = 0,
+        stop: int | None = None,
+        only_uneven: bool = False,
+    ) -> Iterator[MicroBatch]:
+        """See StreamReader.read(). `place` and `stop` count shown records, and `partitions` omits labels."""
+        at, labels = oldest(states), {name_in_pass(name, LABELS): name for name in partitions}
+        for label, name in labels.items():
+            ends = [] if self._folder is None or not at.get(name) else self._folder.ends(name)
+            ends = [end for end in ends if end <= at.get(name, 0) or label in at]
+            # Without a record of this partition, its earlier records were trained on without waiting.
+            has_labels = at.get(label, 0) not in (0, at.get(name, 0))
+            self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
+            if self._folder is not None:
+                self._folder.set_ends(name, self._ends[name])
+        first = {label: self._ends[name][0] for label, name in labels.items()}
+        states = [{**each, **{n: each.get(n) or first[n] for n in first}} for each in states]
+        start = place + sum(offset for name, offset in at.items() if pass_of(name) == LABELS)
+        # On a tie, a label comes before the records that are shown at that time.
+        stream = super().read([*labels, *partitions], states, place=start, only_uneven=only_uneven)
+        return stream if stop is None or only_uneven else _until_shown(stream, stop - place)
+
+    def _keys_by_arrival(self, columns: pa.RecordBatch) -> U64:
+        """Return slate keys that group the labels of a slate only if they arrive together."""
+        assert self._keys_of is not None  # noqa: S101  # the constructor has checked
+        return mixed(self._keys_of(columns), column_of(columns, KNOWN).view(np.uint64))
+
+    def _ranks(
+        self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
+    ) -> dict[str, int] | None:
+        own = [{name: at for name, at in each.items() if not pass_of(name)} for each in states]
+        ranks = super()._ranks([*map(name_in_source, partitions)], own)
+        return ranks and {name: ranks[name_in_source(name)] for name in partitions}
+
+    def _begin_of(self, partition: str) -> int:
+        return super()._begin_of(name_in_source(partition))
+
+    def _first_believed(self, partition: str) -> int:
+        return super()._first_believed(name_in_source(partition))
+
+    def _timed(self, partition: str, begin: int, *, limit: int | None) -> Iterator[TimedChunk]:
+        if pass_of(partition) != LABELS:
+            for timed, _, shown_us in self._checked(partition, begin, limit):
+                nothing = np.full(len(shown_us), NOT_YET)
+                values = nothing, shown_us, timed.chunk.offsets, nothing
+                chunk = replace(timed.chunk, columns=with_columns(timed.chunk.columns, *values))
+                yield replace(timed, chunk=chunk)
+            return
+        largest = BEFORE_ALL
+        for timed in self._labels(partition, begin):
+            if timed.chunk.span.end > begin:
+                keys = np.maximum(timed.keys, largest)
+                largest = int(keys[-1])
+                yield replace(timed, keys=keys).within(begin, limit)
+            if limit is not None and timed.chunk.span.end >= limit:
+                return
+
+    def _checked(
+        self, partition: str, begin: int, limit: int | None
+    ) -> Iterator[tuple[TimedChunk, I64, I64]]:
+        """Yield a source's chunks with each row's label and event time. Unusable label times are rejected."""
+        for timed in super()._timed(partition, begin, limit=limit):
+            chunk = timed.chunk
+            clock = timed.keys[chunk.offsets - chunk.span.begin]
+            shown_us = replaced(timed.event_ts_us)
+            shown_us = np.where(shown_us < 0, np.maximum(clock, 0), shown_us)
+            known_us, reasons = self._delay.arrivals(chunk.columns, shown_us)
+            # A label follows its own record, even in an unordered log.
+            known_us = np.maximum(known_us, np.maximum(clock, shown_us) + 1)
+            if reasons:
+                column, good = chunk.columns[self._delay.columns[0]], np.ones(len(clock), np.bool_)
+                good[list(reasons)] = False
+                chunk = reject_rows(chunk, reasons, {row: shown(column[row]) for row in reasons})
+                timed = TimedChunk(chunk, timed.event_ts_us[good], timed.keys)
+                known_us, shown_us = known_us[good], shown_us[good]
+            yield timed, known_us, shown_us
+
+    def _labels(self, partition: str, begin: int) -> Iterator[TimedChunk]:
+        """Yield a partition of labels, from the last end of its source at or before `begin`.
+
+        All labels arrive when the source ends. If it grows later, both partitions continue from that offset.
+        """
+        name = name_in_source(partition)
+        ends = self._ends[name]
+        starts = [end for end in ends if end > begin]
+        starts.insert(0, max((end for end in ends if end <= begin), default=0))
+        self._open += 1
+        try:
+            for start, end in zip(starts, [*starts[1:], None], strict=True):
+                with closing(WaitingRecords()) as waiting:
+                    yield from self._between(partition, start, end, waiting)
+        except OSError as error:
+            advice = "free some disk space, or set TMPDIR to another folder"
+            raise SourceError(name, begin, f"cannot hold labels back: {error}; {advice}") from error
+        finally:
+            self._open -= 1
+
+    def _between(
+        self, partition: str, at: int, end: int | None, waiting: WaitingRecords
+    ) -> Iterator[TimedChunk]:
+        """Yield the labels of the source's records from the offset `at` to `end`, at those same offsets."""
+        name, reached, clock_us = name_in_source(partition), at, BEFORE_ALL
+
+        def released(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
+            nonlocal at
+            for rows in waiting.release(until_us, MEMORY_BYTES // self._open):
+                span, known_us = Span(partition, at, at + rows.num_rows), column_of(rows, KNOWN)
+                chunk, at = EventChunk(span, np.arange(at, span.end), rows), span.end
+                yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
+
+        for timed, known_us, shown_us in self._checked(name, at, end):
+            chunk = timed.chunk
+            waiting.add(chunk.columns, known_us, shown_us, chunk.offsets, self._ties(chunk))
+            reached, clock_us = chunk.span.end, int(timed.keys.max(initial=clock_us))
+            yield from released(clock_us, clock_us)
+        if reached == at:
+            return
+        if end is None and self._folder is not None:
+            self._folder.set_ends(name, [*self._ends[name], reached])
+        # Labels after the end of the log must not move the model's clock, which would expire its state.
+        is_last = name == self._last_partition
+        yield from released(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
+        for gap in lost_chunks(partition, at, reached, self._columns):
+            yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
+
+    def _ties(self, chunk: EventChunk) -> U64:
+        """Return keys that shuffle a burst of labels, and keep each slate together."""
+        ties = chunk.offsets.view(np.uint64)
+        if self._keys_of is not None and len(ties):
+            keys = self._keys_of(chunk.columns)
+            ties = np.where(is_in_slate(keys), keys, ties)
+        return mixed(ties, 0)
+
+    @cached_property
+    def _last_partition(self) -> str:
+        return max(self._source.partitions(), key=self._begin_of)
+
+    @cached_property
+    def _last_time_us(self) -> int:
+        chunks = super()._timed(self._last_partition, 0, limit=None)
+        return max((int(one.keys.max(initial=0)) for one in chunks), default=0)
+
+
+def _fresh_until(held: MicroBatch, size: int) -> int:
+    """Return the stream position before which a batch of up to `size` records must end. See _SLACK."""
+    known_us, shown_us = (column_of(held.columns, name)[:size] for name in (KNOWN, SHOWN_AT))
+    labeled, places = known_us > NOT_YET, held.places[:size]
+    limits = np.where(labeled, known_us + (known_us - shown_us) // _SLACK, NONE_LEFT)
+    is_stale = ~labeled & (shown_us > np.minimum.accumulate(limits))
+    if not is_stale.any():
+        return held.end
+    return max(int(places[is_stale.argmax()]), held.begin + _LEAST_RECORDS)
+
+
+def _until_shown(stream: Iterator[MicroBatch], records: int) -> Iterator[MicroBatch]:
+    """Yield batches until `records` records were shown, without splitting a slate."""
+    for batch in stream if records > 0 else ():
+        kinds = np.array([pass_of(name) != LABELS for name in batch.partitions])
+        origins = (
+            np.zeros(batch.end - batch.begin, np.int32) if batch.origins is None else batch.origins
+        )
+        before = np.append(0, np.cumsum(kinds[origins]))
+        if before[-1] > records:
+            cuts = cuts_of(batch)
+            if (cut := int(cuts[before[cuts - batch.begin] <= records][-1])) > batch.begin:
+                yield batch.split_at(cut)[0]
+            return
+        records -= int(before[-1])
+        yield batch

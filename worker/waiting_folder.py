@@ -1,0 +1,81 @@
+"""The folder in which a replay keeps what was served until the labels arrive (ADR 0096).
+
+Each partition has a subfolder with these files:
+
+- `ends` lists the offsets at which no label was waiting: where the replay began, and where the source ended.
+- `N.LAYOUT` holds the served values of the N-th SEGMENT_RECORDS records (worker.served_values).
+- `N.done` holds the offset in the partition of labels from which that segment is no longer needed.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tempfile
+import threading
+import weakref
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from xxhash import xxh3_64_hexdigest
+
+from trilith.ingest.sources.passes import LABELS, name_in_source, pass_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+SEGMENT_RECORDS = 1 << 16
+_CREATING = threading.Lock()
+
+
+class WaitingFolder:
+    """A folder in the checkpoint store, or else a temporary folder that lives as long as this object."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path, self.is_temporary = path, path is None
+
+    def __reduce__(self) -> tuple[type[WaitingFolder], tuple[Path | None]]:
+        return WaitingFolder, (None if self.is_temporary else self._path,)
+
+    def of(self, partition: str) -> Path:
+        """Return a partition's subfolder, which need not exist."""
+        with _CREATING:
+            if self._path is None:
+                self._path = Path(tempfile.mkdtemp(prefix="trilith-served-"))
+                weakref.finalize(self, shutil.rmtree, self._path, ignore_errors=True)
+        return self._path / xxh3_64_hexdigest(name_in_source(partition).encode())
+
+    def ends(self, partition: str) -> list[int]:
+        """Return the ascending offsets of a partition at which no label was waiting."""
+        file = self.of(partition) / "ends"
+        return json.loads(file.read_text()) if file.exists() else []
+
+    def set_ends(self, partition: str, ends: Sequence[int]) -> None:
+        _replace(self.of(partition) / "ends", json.dumps(sorted({*ends})))
+
+    def mark_needed(self, partition: str, segment: int) -> None:
+        (self.of(partition) / f"{segment}.done").unlink(missing_ok=True)
+
+    def mark_done(self, partition: str, before: int, position: int) -> None:
+        """Record that the segments before the source offset `before` end at this offset of the labels."""
+        for file in [*self.of(partition).glob("*.*")]:
+            done = file.with_suffix(".done")
+            is_segment = file.stem.isdigit() and not done.exists()
+            if is_segment and (int(file.stem) + 1) * SEGMENT_RECORDS <= before:
+                _replace(done, str(position))
+
+    def keep(self, positions: Mapping[str, int]) -> None:
+        """Delete the segments that no run needs which resumes at or after these stream offsets."""
+        for name, position in positions.items():
+            for done in [*self.of(name).glob("*.done")] if pass_of(name) == LABELS else ():
+                if int(done.read_text()) <= position:
+                    for file in [*done.parent.glob(f"{done.stem}.*")]:
+                        file.unlink(missing_ok=True)
+
+
+def _replace(file: Path, text: str) -> None:
+    """Write a file so that a reader sees either its old or its new content."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", dir=file.parent, delete=False) as new:
+        new.write(text)
+    Path(new.name).replace(file)
