@@ -105,8 +105,18 @@ def compare(case: Case, trees: Sequence[Tree], done: Mapping[str, Outcome]) -> O
 
 
 def differences(one: End, other: End) -> list[str]:
-    """The names of what differs."""
-    return [name for name in {**one, **other} if one.get(name) != other.get(name)]
+    """Return the names of the values that differ. `other` may have more metrics than `one`."""
+    return [name for name in {**one, **other} if not _is_kept(one.get(name), other.get(name))]
+
+
+def _is_kept(before: object, after: object) -> bool:
+    if isinstance(before, list) and isinstance(after, list) and len(before) == len(after):
+        # Only the entries of a list, such as windows, may gain members. A new group or reason is a change.
+        return all(
+            old.items() <= new.items() if isinstance(old, dict) else old == new
+            for old, new in zip(before, after, strict=True)
+        )
+    return before == after
 
 
 def table_of(outcomes: Iterable[Outcome], trees: Sequence[Tree]) -> Table:

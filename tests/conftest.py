@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.home import use_temporary_home
 from tests.ports import rejecting
-from tests.ray_cluster import cluster, shared_folder
+from tests.ray_cluster import cluster, end_jobs, shared_folder
 from tests.unit_tier import guarded, is_unit_test
 from tests.unsynced import sync_nothing
 
@@ -69,6 +69,25 @@ def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     with guarded() if is_unit_test(item) else nullcontext():
         return (yield)
+
+
+_HAS_FAILED = pytest.StashKey[bool]()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
+    report = yield
+    item.stash[_HAS_FAILED] = item.stash.get(_HAS_FAILED, False) or report.failed
+    return report
+
+
+@pytest.fixture(autouse=True)
+def _end_jobs_of_a_failed_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Clear the shared Ray cluster after a failure, once the test's own commands have been ended."""
+    used = request.getfixturevalue("cluster") if "shared_folder" in request.fixturenames else None
+    yield
+    if used is not None and request.node.stash.get(_HAS_FAILED, False):
+        end_jobs(used)
 
 
 @pytest.fixture(autouse=True)

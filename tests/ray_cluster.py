@@ -55,6 +55,22 @@ def add_head(cluster: Cluster) -> None:
     add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
 
 
+def end_jobs(cluster: Cluster) -> None:
+    """Stop all jobs. A job that serves outlives a failed test, and would take the next tests' resources."""
+    import ray
+
+    from trilith.base.clock import SystemClock
+    from trilith.cluster.fleet.ray.connect import connected
+    from trilith.cluster.fleet.ray.ending import end_all
+
+    ray.shutdown()
+    with connected(cluster.address):
+        groups = [one["name"] for one in ray.util.placement_group_table().values()]
+        names = [*ray.util.list_named_actors(), *groups]
+        for job in {name.partition(".")[0] for name in names if name}:
+            end_all(job, SystemClock())
+
+
 @pytest.fixture(scope="session")
 def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What dir:// stands for on the machines of the cluster."""

@@ -114,7 +114,7 @@ def _be(arguments: list[str], environment: dict[str, str], module: str = "trilit
 class Process:
     """A command under way, its standard error read line by line, ended at the latest by the test."""
 
-    def __init__(self, *arguments: object) -> None:
+    def __init__(self, *arguments: object, deadline_s: float = _DEADLINE_S) -> None:
         (out, its_out), (err, its_err) = (_processes.Pipe(duplex=False) for _ in range(2))
         self._process = _processes.Process(
             target=_run, args=([*map(str, arguments)], dict(os.environ), its_out, its_err)
@@ -126,7 +126,7 @@ class Process:
         self._said: list[str] = []
         self._reader = threading.Thread(target=self._read, args=(out,), daemon=True)
         self._reader.start()
-        self._watchdog = threading.Timer(_DEADLINE_S, self._process.kill)
+        self._watchdog = threading.Timer(deadline_s, self._process.kill)
         self._watchdog.start()
 
     @property
@@ -176,8 +176,8 @@ def start() -> Iterator[type[Process]]:
     started: list[Process] = []
 
     class Started(Process):
-        def __init__(self, *arguments: object) -> None:
-            super().__init__(*arguments)
+        def __init__(self, *arguments: object, deadline_s: float = _DEADLINE_S) -> None:
+            super().__init__(*arguments, deadline_s=deadline_s)
             started.append(self)
 
     yield Started

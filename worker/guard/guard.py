@@ -192,8 +192,10 @@ class Guard:
         )
         by_chance = np.abs(now.values - nearest) / np.maximum(noise, _LEAST_NOISE)
         out = (away > limit) & (by_chance > _BY_CHANCE) & metrics.counts(usual[0])
-        # Some metrics finish their warm-up later than others.
-        out &= history.ages_s >= self.settings.warm_up_s - self.settings.window_s
+        # Some metrics finish their warm-up later than others. The oldest are ready when the guard is, even if
+        # small windows have not been added to their age yet.
+        warm_up_s = self.settings.warm_up_s - self.settings.window_s
+        out &= history.ages_s >= min(warm_up_s, float(history.ages_s.max()))
         alarms = tuple(
             Alarm(metrics.names[at], float(now.values[at]), float(nearest[at]))
             for at in np.flatnonzero(out)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
 
 # Sampling stays under 1 % of the time: a budget in examples per second, the fixed cost of a batch in
-# examples, and the maximum sample per batch.
+# examples, and the usual sample per batch. A batch may also use half of the unspent budget.
 _PER_S, _FOR_A_BATCH, _SAMPLED = 2_000.0, 32, 64
 _MOST_SAVED = 2_000.0
 # Sum this many examples at once, because fewer would cost as much.
@@ -106,14 +106,15 @@ class StreamObserver:
             for number, examples in zip(*np.unique(windows, return_counts=True), strict=True):
                 if number >= self._first:
                     self._window(int(number)).sums[0] += examples
-        if not self._may_look(batch.size):
+        size = self._sample_size(batch.size)
+        if not size:
             return
         if gradients:
             norm = _norm(gradients)
             if norm > 0:
                 value = float(np.log(norm))
                 sums[-3:] += (1.0, value, value * value)
-        self._waiting.append(_sample_of(batch, self._columns, predictions, window, windows))
+        self._waiting.append(_sample_of(batch, size, self._columns, predictions, window, windows))
         self._n_waiting += len(self._waiting[-1].labels)
         if self._n_waiting >= _TOGETHER:
             self._sum_up()
@@ -139,15 +140,16 @@ class StreamObserver:
         windows: I64 = clock // self._window_us
         return last, None if windows[0] == last else windows
 
-    def _may_look(self, size: int) -> bool:
+    def _sample_size(self, examples: int) -> int:
+        """Return how many of a batch's examples the budget allows to sample, and charge for them."""
         now_s = self._now_s()
         earned = self._saved + (now_s - self._saved_s) * _PER_S
         self._saved, self._saved_s = min(earned, _MOST_SAVED), now_s
-        cost = min(size, _SAMPLED) + _FOR_A_BATCH
-        if self._saved < cost:
-            return False
-        self._saved -= cost
-        return True
+        size = min(examples, max(_SAMPLED, int(self._saved) // 2))
+        if self._saved < size + _FOR_A_BATCH:
+            return 0
+        self._saved -= size + _FOR_A_BATCH
+        return size
 
     def _may_open(self, windows: int) -> bool:
         """Return whether the rate limit allows this many new time windows. Fast backfills exceed it."""
@@ -263,10 +265,15 @@ class _KnownIds:
 
 
 def _sample_of(
-    batch: Batch, columns: ObservedColumns, predictions: F32, window: int, windows: I64 | None
+    batch: Batch,
+    most: int,
+    columns: ObservedColumns,
+    predictions: F32,
+    window: int,
+    windows: I64 | None,
 ) -> _Sample:
     """Return an evenly spaced sample of a batch. `window` applies to all examples if `windows` is None."""
-    step = slice(None, None, -(-batch.size // _SAMPLED))
+    step = slice(None, None, -(-batch.size // most))
     labels = batch.labels if batch.labels is not None else predictions
     if labels.ndim > 1:  # only the first label is observed
         labels, predictions = labels[:, 0], predictions[:, 0]

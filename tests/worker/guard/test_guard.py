@@ -109,3 +109,17 @@ def test_too_many_examples_stay_so_when_the_hour_changes_what_is_usual() -> None
         assert is_out == bool(number)
     # By itself, it would be none.
     assert not RateGuard().close(0, 10_000, usual)[0]
+
+
+def test_a_fault_right_after_the_warm_up_is_found_if_windows_are_too_small_to_judge_alone():
+    stream = Stream(Season(day=1.0, bursts=0.0), 1)
+    usual = replace(stream.at(0.5), rate=60 / WINDOW_S)
+    guard = Guard(COLUMNS, replace(SETTINGS, warm_up_s=62 * WINDOW_S))
+    number = 1
+    while not guard.is_ready(number):
+        assert not guard.close(number, stream.observe(usual, WINDOW_S))
+        number += 1
+    flipped = POISONS["labels flipped"](replace(usual, rate=400 / WINDOW_S))
+    assert "label" in [
+        alarm.figure for alarm in guard.close(number, stream.observe(flipped, WINDOW_S))
+    ]

@@ -128,3 +128,13 @@ def test_what_a_shard_keeps_of_the_stream_is_no_gradient(loss: Loss) -> None:
     sums = Sums(*window.sums.tolist())
     assert sums.gradients == 1
     assert np.isclose(sums.norms, np.log(5.0))
+
+
+def test_a_slow_stream_is_sampled_in_full_and_a_fast_one_within_the_budget():
+    predictions = np.full(300, 0.25, np.float32)
+    slow, fast = observer(), StreamObserver(COLUMNS, SETTINGS, lambda: 0.0)
+    for _ in range(20):
+        slow.observe(batch(101.0, 300), predictions, None)
+        fast.observe(batch(101.0, 300), predictions, None)
+    assert slow.observed().windows[10].sample == 6_000
+    assert 1_000 < fast.observed().windows[10].sample <= 2_000

@@ -134,7 +134,9 @@ def test_every_impression_is_learned_once(
                 run.follow(has_learned, look, hold=True)
             assert "events is up again" in said
             assert any(line.startswith("events is hung") for line in said)
-            new = start("serve", file, "--cluster", cluster.address, "--replace", "--plain")
+            # This command lasts while one run stops and another starts, which is slow on a busy machine.
+            replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"
+            new = start(*replacing, deadline_s=4 * TIMEOUT_S)
             taken_over = reader.submit(new.wait_for, "the new replicas have taken over")
             while not taken_over.done():
                 visit(0.1)

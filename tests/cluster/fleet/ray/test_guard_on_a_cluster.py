@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import GuardStatus
 
-TIMEOUT_S = 120.0
+MOST_WINDOWS = 200
 BEGIN_S, WINDOW_S, CLICKS = 1_700_000_000 // 60 * 60, 60, 300
 
 
@@ -85,9 +85,11 @@ def test_replicas_are_held_while_data_are_bad(cluster: Cluster, tmp_path: Path) 
             return found
 
         def learn(*, state: str, bad: bool = False) -> None:
-            """Window by window, until the guard says so. Of windows that begin faster it is told nothing."""
+            """Add windows until the guard is in `state`, slowly enough that it samples every example."""
+            limit = log.windows + MOST_WINDOWS
             while guard().state != state:
-                threading.Event().wait(0.1)
+                assert log.windows < limit, f"the guard is not {state}"
+                threading.Event().wait(0.2)
                 last_us = log.grow(bad=bad)
                 until(lambda: target.status().event_ts_us >= last_us, "it is learned")  # noqa: B023
 
