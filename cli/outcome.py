@@ -44,8 +44,8 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
     for name, label in list(found.get("labels", {}).items())[1:]:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
-    if found.get("freshness_verdict") is not None:
-        screen.print(found["freshness_verdict"], soft_wrap=True, highlight=False)
+    for notice in filter(None, map(found.get, ("served_notice", "freshness_verdict"))):
+        screen.print(notice, soft_wrap=True, highlight=False, markup=False)
     if json_file is not None:
         write_json(json_file, found)
 

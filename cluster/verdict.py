@@ -159,6 +159,22 @@ def describe_freshness(freshness: Freshness | None) -> str | None:
     )
 
 
+def describe_served(metrics: ProgressiveMetrics) -> str | None:
+    """State that the metrics score served predictions, or return None if they score none."""
+    if not metrics.served:
+        return None
+    text = "The metrics score the predictions that were served before the labels arrived"
+    if metrics.served_share < 1:
+        text += (
+            f", for {metrics.served:,} of {metrics.totals().examples:,} examples. The others were "
+            "predicted just before training"
+        )
+    others = [name for name, own in metrics_by_label(metrics).items() if not own.served]
+    if others:
+        text += f". The metrics of {', '.join(others)} score predictions made just before training"
+    return f"{text}."
+
+
 def _beats_baseline(metrics: MetricSummary) -> bool:
     return metrics.share_of_baseline is not None and metrics.share_of_baseline < 1.0
 

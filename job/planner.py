@@ -47,6 +47,7 @@ from trilith.job.resolve_runtime import (
     store_section,
     train_section,
 )
+from trilith.job.resolve_served import served_scores
 from trilith.job.resolve_shards import shard_specs
 from trilith.job.resolve_state import with_enrichers, with_state_tables
 from trilith.job.resolve_statistics import slate_column_of, slate_columns, with_statistics
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
     from trilith.job.slate_roles import FirstRecords
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
+    from trilith.model.served_scores import ServedScores
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.serving_record import ModelSource
     from trilith.worker.metrics.spec import MetricsSpec
@@ -112,7 +114,8 @@ def resolve(
         return source or open_staged(job, columns, errors, follow=follow, events_at=events_at)
 
     look = partial(first_records, open_first)
-    fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look)
+    served = served_scores(job, train.metrics, follow=follow) if source is None else None
+    fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look, served)
     model = fit_model(None)
     examples = model.examples
     if train.max_drift_s is not None and (examples.features.is_live or train.delay):
@@ -182,6 +185,7 @@ def _model_plan(
     errors: ErrorLocations,
     bases: StoredBases | None,
     look: FirstRecords,
+    served: ServedScores | None,
     learned: TrainedModel | None,
 ) -> ModelPlan:
     stored = None if learned is None else learned.description.features
@@ -234,6 +238,7 @@ def _model_plan(
         weight,
         sampling_of(job),
         checks,
+        served=served,
     )
 
     unique = unique_events(job, errors)

@@ -33,7 +33,7 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
     if join is None or events is None or join.examples in others:
         return
-    if not _reads_examples(job, join):
+    if not reads_examples(job, join):
         path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
         wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
         errors.reject(
@@ -158,7 +158,8 @@ def _label_columns(job: LoadedJob) -> tuple[str, ...]:
     return tuple(dict.fromkeys(one.column for one in labels))
 
 
-def _reads_examples(job: LoadedJob, join: JoinSection) -> bool:
+def reads_examples(job: LoadedJob, join: JoinSection) -> bool:
+    """Return whether the job's source is the stream of examples that its joiner writes."""
     if join.kafka is not None:
         return getattr(job.settings.source, "topic", None) == join.examples
     source, examples = _source_folder(job), _real(streams_folder(job) / join.examples)

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
     from trilith.model.sample_weights import WeightSpec
+    from trilith.model.served_scores import ServedScores
     from trilith.ps.stream import Spans
 
 
@@ -69,6 +70,7 @@ class ExampleSpec:
     explode: Splits a record with item lists into one example per item.
     named: The features whose original ID strings are stored.
     checks: Checks on raw columns. Rows that fail a check are excluded from training.
+    served: Reads the predictions that were served, if the examples have them.
     """
 
     features: FeatureSpec
@@ -79,6 +81,7 @@ class ExampleSpec:
     weight: WeightSpec | None = None
     sampling: NegativeSampling | None = None
     checks: Mapping[str, ColumnCheckSection] = field(default_factory=dict)
+    served: ServedScores | None = None
 
     @property
     def answers(self) -> tuple[str, ...]:
@@ -106,7 +109,8 @@ class ExampleSpec:
     @property
     def optional_columns(self) -> tuple[str, ...]:
         """The names of the raw columns that are read if the source has them."""
-        return (*self.features.logged, *self._slate_columns)
+        served = () if self.served is None else self.served.columns
+        return (*self.features.logged, *self._slate_columns, *served)
 
     @property
     def _slate_columns(self) -> list[str]:
@@ -149,6 +153,7 @@ class ExampleSpec:
             ingest_us=ingest_us,
             weights=weights,
             exact=self.features.exact_numbers(rows),
+            served=None if self.served is None else self.served.extract(columns, labels, spans),
         )
         return _without(batch, numbers, rejections, columns)
 

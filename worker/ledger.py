@@ -69,6 +69,7 @@ class Ledger:
     ) -> None:
         self._metrics = metrics
         self._unscored: list[tuple[F32, F32, I64, I64, F32 | None, U64 | None]] = []
+        self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None]] = []
         self.quarantine = quarantine
         self.validating = True
         self.examples = 0
@@ -196,11 +197,12 @@ class Ledger:
             return 0
         if not is_new or learned.probabilities is None or batch.labels is None:
             return 0
-        probabilities = learned.probabilities
+        at_training, labels = learned.probabilities, batch.labels
         if batch.sampling is not None:
-            probabilities = batch.sampling.predictions(probabilities)
+            at_training = batch.sampling.predictions(at_training)
+        probabilities = at_training
         if batch.served is not None:
-            probabilities = np.where(np.isnan(batch.served), probabilities, batch.served)
+            probabilities = np.where(np.isnan(batch.served), at_training, batch.served)
         as_logged = batch
         if prepared.arrivals is not None and prepared.arrivals.is_timed_by_label:
             batch = replace(batch, event_ts_us=records.event_ts_us)
@@ -208,17 +210,23 @@ class Ledger:
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
         if self.validating and not self._metrics.spec.has_labels:
-            self._observe_events(batch, batch.labels)
+            self._observe_events(batch, labels)
         elif self.validating:
-            self._score(probabilities, batch, batch.labels, groups, records.slate_starts)
-            self._compare(batch, batch.labels, probabilities)
+            if batch.served is not None:
+                weights = batch.example_counts(labels)
+                self._unscored_served.append(
+                    (batch.served, at_training, labels, batch.event_ts_us, weights)
+                )
+            self._score(probabilities, batch, labels, groups, records.slate_starts)
+            # The frozen model predicts at training time, so the live model must too.
+            self._compare(batch, labels, at_training)
             if self._observer is not None:
-                self._observer.observe(batch, probabilities, learned.gradients)
+                self._observer.observe(batch, at_training, learned.gradients)
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, probabilities)
         self._record_times(batch.event_ts_us)
         self.retimed += prepared.retimed
-        updates = 0 if self._metrics.spec.has_labels else int(np.count_nonzero(batch.labels == 0))
+        updates = 0 if self._metrics.spec.has_labels else int(np.count_nonzero(labels == 0))
         self.examples += batch.size - updates
         self.catalog_updates += updates
         if self._on_batch is not None:
@@ -254,6 +262,16 @@ class Ledger:
             self._count_scores()
 
     def _count_scores(self) -> None:
+        pending, self._unscored_served = self._unscored_served, []
+        if pending:
+            served, at_training, labels, event_ts_us, weights = zip(*pending, strict=True)
+            self._metrics.record_served(
+                np.concatenate(served),
+                np.concatenate(at_training),
+                np.concatenate(labels),
+                np.concatenate(event_ts_us),
+                None if weights[0] is None else np.concatenate(weights),
+            )
         unscored, self._unscored = self._unscored, []
         if unscored:
             probabilities, labels, event_ts_us, places, weights, shown = zip(*unscored, strict=True)

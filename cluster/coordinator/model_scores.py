@@ -76,7 +76,8 @@ def compared(one: Windows, live: Windows) -> ModelScore | None:
 
 
 def _closed(metrics: ProgressiveMetrics) -> Windows:
-    return {(one.begin_us, one.end_us): one for one in metrics.windows() if one.closed}
+    """Return the closed windows. A challenger has no served predictions, so all models are scored at training."""
+    return {(one.begin_us, one.end_us): one for one in metrics.windows_at_training() if one.closed}
 
 
 def _stored(model: FollowedModel) -> Windows:

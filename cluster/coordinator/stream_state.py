@@ -60,7 +60,11 @@ def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 
     Ranking metrics, top-k metrics and their baselines are included if they are measured.
     """
-    return {**(_of_labels(metrics) if metrics.spec.has_labels else {}), **_of_retrieval(metrics)}
+    return {
+        **(_of_labels(metrics) if metrics.spec.has_labels else {}),
+        **_of_retrieval(metrics),
+        **({"served_share": metrics.served_share} if metrics.served else {}),
+    }
 
 
 def _of_retrieval(metrics: ProgressiveMetrics) -> dict[str, float | None]:

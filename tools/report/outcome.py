@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.cluster.verdict import describe_freshness, label_metrics, latest_half, verdict_on
+from trilith.cluster.verdict import (
+    describe_freshness,
+    describe_served,
+    label_metrics,
+    latest_half,
+    verdict_on,
+)
 
 if TYPE_CHECKING:
     from trilith.cluster.progress import RunProgress
@@ -64,6 +70,8 @@ def outcome(
         del found["freshness"], found["freshness_verdict"]
     if retrieval is not None and (half := retrieval.latest_half()) is not None:
         found["latest_half"] = (found["latest_half"] or {}) | half.to_dict(coverage=False)
+    if metrics.served:
+        found |= {"examples_served": metrics.served, "served_notice": describe_served(metrics)}
     labels = label_metrics(metrics)
     if labels:
         found["labels"] = labels

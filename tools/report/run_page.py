@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.verdict import CAPTION, HEADINGS, describe_freshness, label_metrics, label_row
+from trilith.cluster.verdict import (
+    CAPTION,
+    HEADINGS,
+    describe_freshness,
+    describe_served,
+    label_metrics,
+    label_row,
+)
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
 
@@ -203,7 +210,8 @@ def _subtitle(run: Run) -> str:
         text += f"; events from {_day(windows[0].begin_us)} to {_day(run.final.event_ts_us)}"
     if not run.metrics.spec.has_labels:
         return f"{text}. A sample of the events was predicted before it was trained on."
-    return f"{text}. Each example was predicted before it was trained on."
+    how = describe_served(run.metrics) or "Each example was predicted before it was trained on."
+    return f"{text}. {how}"
 
 
 def _day(ts_us: int) -> str:

@@ -15,7 +15,7 @@ from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.rates import RateGuard, usual_rate
 from trilith.worker.guard.season import pack, unpack
 from trilith.worker.guard.settings import GuardSection
-from trilith.worker.guard.window_metrics import OF_MODEL, MetricSet, describe_anomaly
+from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED, MetricSet, describe_anomaly
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -60,7 +60,7 @@ class Guard:
 
     alarms: The current anomalies, which pause model publishing and baseline updates. They are cleared by the
         first normal window that began after the last alarm.
-    has_bad_data: False if the alarms are known to involve only a drop in traffic.
+    has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
     """
 
     def __init__(self, columns: ObservedColumns, settings: GuardSection | None = None) -> None:
@@ -150,8 +150,11 @@ class Guard:
 
     def _raise(self, number: int, found: tuple[Alarm, ...]) -> None:
         if found:
-            is_stop = all(one.figure == RATE and one.value < one.usual for one in found)
-            self.has_bad_data = not is_stop or (bool(self.alarms) and self.has_bad_data)
+            is_harmless = all(
+                one.figure in OF_SERVED or (one.figure == RATE and one.value < one.usual)
+                for one in found
+            )
+            self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
             self.alarms, self._alarmed = found, number
             self._rates.largest.leave_latest_out()
             self._history.largest.leave_latest_out()

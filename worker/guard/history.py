@@ -19,7 +19,7 @@ from trilith.worker.guard.season import (
     pack,
     unpack,
 )
-from trilith.worker.guard.window_metrics import moments_of
+from trilith.worker.guard.window_metrics import OF_SERVED, moments_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,7 +33,8 @@ _LONG_WEIGHT, _RECENT_WEIGHT, _HOUR_WEIGHT = 0.01, 0.25, 0.1
 # The smallest unit for changes of a numeric column's mean.
 _LEAST_UNIT = 1e-3
 _LEAST_NOISE = 1e-12
-_ARRAYS = ("shares", "seen", "units", "ages_s", "scatter", "noise")
+_OF_METRICS = ("units", "ages_s", "scatter", "noise")
+_ARRAYS = ("shares", "seen", *_OF_METRICS)
 
 
 class GuardBaseline:
@@ -118,15 +119,20 @@ class GuardBaseline:
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
-        if state.get("names") != list(self._set.names):
+        names, saved = list(self._set.names), None
+        if state.get("names") == [name for name in names if name not in OF_SERVED]:
+            # Earlier releases did not check served predictions.
+            saved = ~np.isin(names, OF_SERVED)
+        elif state.get("names") != names:
             raise GuardError("the anomaly guard's saved baseline is for different columns")
         try:
-            self.metrics.load(state["figures"])
+            self.metrics.load(state["figures"], saved)
             self.examples.load(state["examples"])
-            self.largest.values = unpack(state["largest"], self.largest.values)
+            self.largest.values = unpack(state["largest"], self.largest.values, saved)
             self._overdispersion.state = unpack(state["clumps"], self._overdispersion.state)
             for name in _ARRAYS:
-                setattr(self, name, unpack(state[name], getattr(self, name)))
+                own = saved if name in _OF_METRICS else None
+                setattr(self, name, unpack(state[name], getattr(self, name), own))
             self.spread = self._spread()
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error

@@ -75,12 +75,14 @@ class Observation:
     sums: The fields of Sums. values: [columns, BUCKETS, 2], example counts by value bucket and label.
     unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
+    served: The fields of Sums from `sample` to `losses_squared`, for the predictions that were served.
     """
 
     sums: F64
     values: F64
     unseen: F64
     moments: F64
+    served: F64 = field(default_factory=lambda: np.zeros(8))
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
@@ -109,7 +111,11 @@ class Observation:
 
     def copy(self) -> Observation:
         return Observation(
-            self.sums.copy(), self.values.copy(), self.unseen.copy(), self.moments.copy()
+            self.sums.copy(),
+            self.values.copy(),
+            self.unseen.copy(),
+            self.moments.copy(),
+            self.served.copy(),
         )
 
     def plus(self, other: Observation) -> Observation:
@@ -118,7 +124,11 @@ class Observation:
             self.values + other.values,
             self.unseen + other.unseen,
             self.moments + other.moments,
+            self.served + other.served,
         )
+
+    def without_served(self) -> Observation:
+        return Observation(self.sums, self.values, self.unseen, self.moments)
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,7 @@ class _Sample(NamedTuple):
     dense: F32
     labels: F32
     predictions: F32
+    served: F32
 
 
 class StreamObserver:
@@ -189,6 +190,8 @@ class StreamObserver:
         labels = np.concatenate([one.labels for one in waiting]).astype(np.float64)
         predictions = np.concatenate([one.predictions for one in waiting]).astype(np.float64)
         known = np.isfinite(labels) & np.isfinite(predictions)
+        served = np.concatenate([one.served for one in waiting]).astype(np.float64)
+        is_served = np.isfinite(labels) & np.isfinite(served)
         is_new = self._known_ids.record(fids)
         remembers = self._clock_us - self._since_us >= self._memory_us
         first, last = int(windows[0]), int(windows[-1])
@@ -200,6 +203,8 @@ class StreamObserver:
             seen.sums[2:10] += self._scores(
                 labels[rows][known[rows]], predictions[rows][known[rows]]
             )
+            if (own := is_served[rows]).any():
+                seen.served[:] += self._scores(labels[rows][own], served[rows][own])
             positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)
             self._count(seen, fids[:, rows], dense[rows], positive)
             if remembers:
@@ -275,8 +280,9 @@ def _sample_of(
     """Return an evenly spaced sample of a batch. `window` applies to all examples if `windows` is None."""
     step = slice(None, None, -(-batch.size // most))
     labels = batch.labels if batch.labels is not None else predictions
+    served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
     if labels.ndim > 1:  # only the first label is observed
-        labels, predictions = labels[:, 0], predictions[:, 0]
+        labels, predictions, served = labels[:, 0], predictions[:, 0], served[:, 0]
     labels = labels[step]
     fids = [_first_of(column, step) for column in batch.columns.values()]
     n = len(labels)
@@ -286,6 +292,7 @@ def _sample_of(
         batch.dense[step] if columns.inputs is None else batch.dense[step][:, columns.inputs],
         labels,
         predictions[step],
+        served[step],
     )
 
 

@@ -9,7 +9,7 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, Bool
 
 HOUR_US = 3_600_000_000
 HOURS, _DAYS, _RECENT = 24, 7, 12
@@ -64,10 +64,10 @@ class SeasonalBaseline:
     def to_dict(self) -> dict[str, Any]:
         return {name: pack(getattr(self, f"_{name}")) for name in ("recent", "hours", "newest")}
 
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Restore a result of to_dict(). Raises KeyError or ValueError if it is invalid."""
-        self._recent = unpack(state["recent"], self._recent)
-        self._hours = unpack(state["hours"], self._hours)
+    def load(self, state: Mapping[str, Any], saved: Bool | None = None) -> None:
+        """Restore a result of to_dict(). See unpack() for `saved`. Raises KeyError or ValueError if invalid."""
+        self._recent = unpack(state["recent"], self._recent, saved)
+        self._hours = unpack(state["hours"], self._hours, saved)
         self._newest = unpack(state["newest"], self._newest)
         self._usual[0] = median(self._recent)
         self._hour = -1
@@ -97,6 +97,11 @@ def pack(values: F64) -> bytes:
     return values.astype("<f4").tobytes()
 
 
-def unpack(data: bytes, like: F64) -> F64:
-    """Deserialize float32 bytes into a float64 array shaped like `like`. Raises ValueError on a mismatch."""
-    return np.frombuffer(data, "<f4").astype(np.float64).reshape(like.shape)
+def unpack(data: bytes, like: F64, saved: Bool | None = None) -> F64:
+    """Deserialize float32 bytes into a float64 array shaped like `like`. Raises ValueError on a mismatch.
+
+    saved: A mask of the positions on the last axis that the data has. The others keep the values of `like`.
+    """
+    found, own = like.copy(), slice(None) if saved is None else saved
+    found[..., own] = np.frombuffer(data, "<f4").reshape(like[..., own].shape)
+    return found

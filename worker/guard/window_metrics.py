@@ -14,8 +14,12 @@ if TYPE_CHECKING:
     from trilith.worker.guard.observation import Observation
 
 # The metrics of the whole stream. The per-column metrics follow them.
-STREAM = ("label", "entropy", "calibration", "ranking", "association", "gradient", "rejected")
-LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(len(STREAM))
+OF_SERVED = ("served entropy", "served calibration", "served ranking")
+STREAM = (
+    *("label", "entropy", "calibration", "ranking", "association", "gradient", "rejected"),
+    *OF_SERVED,
+)
+LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(7)
 OF_IDS = ("missing", "heaviest", "distribution", "unseen")
 OF_NUMBERS = ("missing", "heaviest", "distribution", "mean")
 
@@ -25,6 +29,8 @@ _TINY = 1e-12
 _LEAST_RATE = 1e-6
 # With fewer labels of either class, a window's loss is too noisy.
 _LEAST_LABELS = 5.0
+# The served predictions may be few of a window's examples.
+_LEAST_SERVED = 100.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +54,7 @@ class MetricSet:
 
     def __init__(self, columns: ObservedColumns) -> None:
         self.columns = columns
-        kinds = [*STREAM]
+        kinds = [name.removeprefix("served ") for name in STREAM]
         kinds += [kind for kind in OF_IDS for _ in columns.ids]
         kinds += [kind for kind in OF_NUMBERS for _ in columns.numbers]
         named = [name for _ in OF_IDS for name in columns.ids]
@@ -113,10 +119,7 @@ class MetricSet:
 
     def _of_stream(self, seen: Observation, sums: Sums, references: F64) -> tuple[F64, F64]:
         n = max(sums.sample, _TINY)
-        chance = 1 / np.sqrt(n)
-        rate, predicted = sums.labels / n, sums.predictions / n
-        spread = max(sums.labels_squared / n - rate * rate, 0.0)
-        values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), chance)
+        values, noise = np.full(len(STREAM), np.nan), np.full(len(STREAM), 1 / np.sqrt(n))
         records = sums.examples + sums.rejected
         values[REJECTED] = share_angle(np.array(sums.rejected), np.array(max(records, _TINY)))
         noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
@@ -125,28 +128,44 @@ class MetricSet:
             noise[GRADIENT] = _deviation(sums.gradients, sums.norms, sums.norms_squared) / np.sqrt(
                 sums.gradients
             )
+        if not self.columns.of_numbers:
+            values[LABEL] = share_angle(np.array(sums.labels), np.array(n))
+            values[ASSOCIATION] = min(_association(seen, sums.labels / n, references), 0.0)
+        own = slice(ENTROPY, RANKING + 1)
+        values[own], noise[own] = self._of_predictions(sums)
+        served = Sums(0.0, 0.0, *seen.served.tolist())
+        if served.sample >= _LEAST_SERVED:
+            values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._of_predictions(served)
+        return values, noise
+
+    def _of_predictions(self, sums: Sums) -> tuple[F64, F64]:
+        """Return the entropy, calibration and ranking metrics, and their standard errors."""
+        n = max(sums.sample, _TINY)
+        chance = 1 / np.sqrt(n)
+        rate, predicted = sums.labels / n, sums.predictions / n
+        spread = max(sums.labels_squared / n - rate * rate, 0.0)
+        entropy = calibration = ranking = np.nan
+        entropy_noise = calibration_noise = chance
         if self.columns.of_numbers:
             usual = spread
         else:
-            values[LABEL] = share_angle(np.array(sums.labels), np.array(n))
             # Smooth the rate, because a rate that is small by chance would shrink the entropy too.
             smoothed = (sums.labels + 1) / (n + 2)
             usual = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
+            calibration = np.log((sums.predictions + 1) / (sums.labels + 1))
+            calibration_noise = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
         few = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
         if few >= _LEAST_LABELS and usual > 0:
-            values[ENTROPY] = sums.losses / n / usual
+            entropy = sums.losses / n / usual
             own = _deviation(n, sums.losses, sums.losses_squared) * chance / usual
             # The rate in the denominator is noisy too.
-            noise[ENTROPY] = own + values[ENTROPY] / np.sqrt(few)
+            entropy_noise = own + entropy / np.sqrt(few)
             varied = max(sums.predictions_squared / n - predicted * predicted, 0.0)
             if varied > 0 and spread > 0:
                 covariance = sums.products / n - rate * predicted
-                values[RANKING] = min(covariance / np.sqrt(varied * spread), 0.0)
-        if not self.columns.of_numbers:
-            values[CALIBRATION] = np.log((sums.predictions + 1) / (sums.labels + 1))
-            noise[CALIBRATION] = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
-            values[ASSOCIATION] = min(_association(seen, rate, references), 0.0)
-        return values, noise
+                ranking = min(covariance / np.sqrt(varied * spread), 0.0)
+        values = np.array([entropy, calibration, ranking])
+        return values, np.array([entropy_noise, calibration_noise, chance])
 
 
 def moments_of(seen: Observation) -> tuple[F64, F64]:
@@ -218,7 +237,7 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
         value, usual = (float(share_of(np.array(one))) for one in (value, usual))
     elif kind == "mean":
         value, usual = float(np.sinh(value)), float(np.sinh(usual))
-    elif kind in ("calibration", "gradient"):
+    elif kind in ("calibration", "served calibration", "gradient"):
         value, usual = float(np.exp(value)), float(np.exp(usual))
     form = ".1%" if kind in _SHARES else ".3g"
     what = _REPORTED[kind].format(column)
@@ -231,6 +250,9 @@ _REPORTED = {
     "entropy": "normalized entropy of the predictions:",
     "calibration": "ratio of predicted to observed positives:",
     "ranking": "correlation of predictions and labels:",
+    "served entropy": "normalized entropy of the served predictions:",
+    "served calibration": "ratio of served predictions to observed positives:",
+    "served ranking": "correlation of served predictions and labels:",
     "association": "correlation of labels with their usual feature values:",
     "gradient": "norm of the gradient:",
     "rejected": "invalid records:",
@@ -242,7 +264,7 @@ _REPORTED = {
     "examples": "examples in a window:",
 }
 # These metrics also depend on the model, so they may stay anomalous after the data has recovered.
-OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient"})
+OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient", *OF_SERVED})
 
 # The smallest change that can raise an alarm: in angles for fractions, bits for distributions, standard
 # deviations for means, and logarithms for ratios.

@@ -54,6 +54,16 @@ class HeadMetrics(ProgressiveMetrics):
         own, counts = _given(labels[:, 0], weights)
         return super().update(probabilities[:, 0], own, event_ts_us, groups, records, counts, shown)
 
+    def record_served(
+        self, served: F32, at_training: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+    ) -> None:
+        for head, other in enumerate(self.others.values(), start=1):
+            if not np.isnan(served[:, head]).all():
+                other.record_served(
+                    served[:, head], at_training[:, head], labels[:, head], event_ts_us, weights
+                )
+        super().record_served(served[:, 0], at_training[:, 0], labels[:, 0], event_ts_us, weights)
+
     def compare(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:

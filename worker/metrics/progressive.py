@@ -39,6 +39,7 @@ class ProgressiveMetrics:
     Totals are bit-identical for any order and batching of the examples. An example whose prediction is NaN or
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
+    `served` counts the examples that were scored by the prediction that was served for them.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -46,7 +47,8 @@ class ProgressiveMetrics:
         self.clear()
 
     def clear(self) -> None:
-        self.invalid = 0
+        self.invalid = self.served = 0
+        self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
         )
@@ -171,6 +173,41 @@ class ProgressiveMetrics:
             return []
         return self._windows.update(logits, positive, event_ts_us, units)
 
+    def record_served(
+        self, served: F32, at_training: F32, labels: F32, event_ts_us: I64, weights: F32 | None
+    ) -> None:
+        """Count the examples whose `served` prediction is not NaN. They were already passed to update().
+
+        `at_training` holds the predictions made just before training, for windows_at_training().
+        """
+        good = np.isfinite(labels)
+        units = None if weights is None else weight_units(weights)
+        if units is not None:
+            good &= units > 0
+        self.served += int(np.count_nonzero(good & ~np.isnan(served)))
+        windows = self._windows_at_training()
+        if windows is not None:
+            logits = logits_of(at_training)
+            good &= ~np.isnan(logits)
+            units = None if units is None else units[good]
+            windows.update(logits[good], labels[good] == 1.0, event_ts_us[good], units)
+
+    def _windows_at_training(self) -> EventTimeWindows | None:
+        """Return the windows of the predictions at training time, and create them on first use."""
+        if self._at_training is None and not self.spec.of_numbers:
+            self._at_training = self._new_windows()
+        return self._at_training
+
+    def windows_at_training(self) -> list[WindowSummary]:
+        """Return the windows as scored just before training, which is comparable between served and other models."""
+        own = [] if self._at_training is None else self._at_training.summaries()
+        return list({one.begin_us: one for one in (*self.windows(), *own)}.values())
+
+    @property
+    def served_share(self) -> float:
+        """The fraction of the examples that were scored by the prediction that was served."""
+        return min(1.0, self.served / max(self.totals().examples, 1)) if self.served else 0.0
+
     def compare(
         self, live: F32, frozen: F32, labels: F32, event_ts_us: I64, weights: F32 | None = None
     ) -> None:
@@ -262,6 +299,9 @@ class ProgressiveMetrics:
                 "cannot merge metrics with different specs; use the same MetricsSpec"
             )
         self.invalid += other.invalid
+        self.served += other.served
+        if other._at_training is not None and (own := self._windows_at_training()) is not None:
+            own.merge(other._at_training)
         self._total.add_rows(other._total, _FIRST, _FIRST)
         if self._windows is not None and other._windows is not None:
             self._windows.merge(other._windows)
@@ -289,6 +329,8 @@ class ProgressiveMetrics:
             **({} if self._popularity is None else {"popularity": self._popularity.to_dict()}),
             "freshness": None if self._freshness is None else self._freshness.to_dict(),
             **({} if self.retrieval is None else {"retrieval": self.retrieval.to_dict()}),
+            **({"served": self.served} if self.served else {}),
+            **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
         }
 
     @classmethod
@@ -337,11 +379,14 @@ class ProgressiveMetrics:
             resets.append(f"metrics in total ({difference})")
         else:
             self._total.load(state["total"])
+            self.served = int(state.get("served", 0))
         if self._windows is not None:
             if difference := changed("window_s", "lateness_s", "window_bins"):
                 resets.append(f"metrics by window ({difference})")
             else:
                 self._windows.load(state["windows"])
+                if "at_training" in state and (own := self._windows_at_training()) is not None:
+                    own.load(state["at_training"])
         difference = changed("group_capacity", "group_bins")
         for name, group in self._groups.items():
             if name not in state["groups"]:

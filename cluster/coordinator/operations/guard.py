@@ -9,6 +9,9 @@ Training and checkpoints continue. With `on_alarm: hold`, publishing resumes aft
 `roll_back`, the shards return to the snapshot once the data is normal, and skip the records in between.
 Publishing then resumes after the next normal window. A stream that only stalled is not rolled back.
 
+The guard checks both the predictions that were served and those made at training time. During a hold, an older
+model serves, so only the latter show whether the current model may be published.
+
 After a crash, an existing `last-good` snapshot tells the next coordinator to keep publishing blocked.
 """
 
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
     from trilith.ps.store.manifest import Skips
+    from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.heartbeat import WorkerHeartbeat
 
@@ -68,6 +72,8 @@ class PublishingGuard:
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
         self._latest = -1
+        # The first window whose impressions were all served after the last hold.
+        self._served_from = 0
         # _good is the newest checkpoint from before the latest good window. _later lists the checkpoints
         # since, each with the window of its newest example.
         newest = self._job.store.newest
@@ -111,7 +117,7 @@ class PublishingGuard:
         live = self._take_in()
         self._record_checkpoint()
         for number, seen in self._windows.closed(live):
-            self._guard.close(number, seen)
+            self._guard.close(number, self._relevant(number, seen))
             self._latest = number
             # Decide after each window, because good windows may follow a bad one in the same step.
             if self._job.publishing.hold is not None:
@@ -123,13 +129,19 @@ class PublishingGuard:
                 self._save()
         opened = self._windows.open(live)
         if opened is not None:
-            self._guard.look(*opened)
+            number, seen, passed = opened
+            self._guard.look(number, self._relevant(number, seen), passed)
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold()
 
     def release(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
+
+    def _relevant(self, number: int, seen: Observation) -> Observation:
+        """Drop a window's served predictions unless they come from the model that is being published."""
+        is_current = self._job.publishing.hold is None and number >= self._served_from
+        return seen if is_current else seen.without_served()
 
     def _take_in(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the active workers."""
@@ -175,6 +187,8 @@ class PublishingGuard:
                 return
         # A restarted guard that has lost its baseline cannot tell whether the anomaly is over.
         if not guard.alarms and guard.is_ready(self._latest):
+            # Impressions have the time at which they were served, and their labels may arrive much later.
+            self._served_from = 1 + self._windows.number_at(self._job.clock.now_us())
             self._release("the data is normal again")
 
     def _hold(self) -> None:

@@ -268,6 +268,8 @@
     if (job.event_ts_us) fact("Event time", `${day(job.event_ts_us / 1e6, true)}, ${clock(job.event_ts_us / 1e6, true, true)}`, "UTC");
     if (job.gradient_delay >= 0.05) fact("Gradient delay", job.gradient_delay.toFixed(1), "batches");
     if (job.event_time_spread_s >= 1) fact("Event-time spread", seconds(Math.round(job.event_time_spread_s)), "between workers");
+    const served = job.metrics.served_share;
+    if (served) fact("Metrics", "score served predictions", `for ${Math.floor(100 * served) || "under 1"} % of the examples`);
     const {gauc, gauc_by_recent_clicks: plain} = job.metrics;
     if (gauc) fact("Slate ranking", `GAUC ${shown(gauc, "metric")}`, plain ? `${shown(plain, "metric")} by recent clicks` : "");
     for (const [title, name] of [["HR", "hr"], ["NDCG", "retrieval_ndcg"], ["Coverage", "coverage"]]) {

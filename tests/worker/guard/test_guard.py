@@ -15,6 +15,7 @@ from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.rates import RateGuard, UsualRate
 from trilith.worker.guard.settings import GuardSection
+from trilith.worker.guard.window_metrics import OF_SERVED
 
 FAULTS = bool(os.environ.get("TRILITH_FAULTS"))
 SETTINGS = GuardSection(WINDOW_S, warm_up_s=40 * WINDOW_S)
@@ -123,3 +124,38 @@ def test_a_fault_right_after_the_warm_up_is_found_if_windows_are_too_small_to_ju
     assert "label" in [
         alarm.figure for alarm in guard.close(number, stream.observe(flipped, WINDOW_S))
     ]
+
+
+def served(seen, *, times=1.0):
+    """Return a window whose served predictions are those at training time, with `times` the loss."""
+    return replace(seen, served=seen.sums[2:10] * [1, 1, 1, 1, 1, 1, times, times**2])
+
+
+def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():
+    guard, stream = Guard(COLUMNS, SETTINGS), Stream(Season(day=1.0, bursts=0.0), 1)
+    for number in range(1, 60):
+        assert not guard.close(number, served(stream.observe(stream.at(0.5), WINDOW_S)))
+    bad = served(stream.observe(stream.at(0.5), WINDOW_S), times=3.0)
+    [alarm] = guard.close(60, bad)
+    assert "served predictions" in str(alarm)
+    assert not guard.has_bad_data
+    assert not guard.close(61, bad.without_served())
+
+
+def test_a_baseline_without_the_served_metrics_is_restored():
+    guard, stream = trained()
+    state = guard.to_dict()
+    history = state["history"]
+    kept = ~np.isin(history["names"], OF_SERVED)
+    history["names"] = np.array(history["names"])[kept].tolist()
+    for part, names in (
+        (history, ("largest", "units", "ages_s", "scatter", "noise")),
+        (history["figures"], ("recent", "hours")),
+    ):
+        for name in names:
+            part[name] = np.frombuffer(part[name], "<f4").reshape(-1, len(kept))[:, kept].tobytes()
+    other = Guard(COLUMNS, SETTINGS)
+    other.load(state)
+    assert other.to_dict()["history"]["figures"] == guard.to_dict()["history"]["figures"]
+    assert not other.close(60, served(stream.observe(stream.at(0.5), WINDOW_S)))
+    assert other.close(61, stream.observe(POISONS["NaNs"](stream.at(0.5)), WINDOW_S))

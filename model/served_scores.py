@@ -1,0 +1,60 @@
+"""Read the predictions that were served from the examples of a closed loop."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.arrow import plain
+from trilith.model.numbers import numbers_of
+from trilith.model.values import texts
+from trilith.ps.stream import stage_of
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from trilith.base.arrays import F32
+    from trilith.ps.stream import Spans
+
+
+@dataclass(frozen=True, slots=True)
+class ServedScores:
+    """The columns in which an impression logs its first label's prediction and the model that made it.
+
+    model: The name of this job's model. Scores of other models are ignored.
+    of_numbers: Whether the first label is a number. Otherwise, a score must be a probability.
+    """
+
+    score_column: str
+    model_column: str
+    model: str
+    of_numbers: bool = False
+
+    @property
+    def columns(self) -> tuple[str, str]:
+        return self.score_column, self.model_column
+
+    def extract(self, columns: pa.RecordBatch, labels: F32, spans: Spans) -> F32:
+        """Return this model's logged predictions, shaped like `labels`, with NaN if there is none."""
+        served = np.full(labels.shape, np.nan, np.float32)
+        stage = stage_of(spans[0].partition) if spans else None
+        # Historical data does not come from the joiner, so its columns may mean anything.
+        if self.score_column in columns.schema.names and (stage is None or stage[0] == "live"):
+            (served if served.ndim == 1 else served[:, 0])[:] = self._scores(columns)
+        return served
+
+    def _scores(self, columns: pa.RecordBatch) -> F32:
+        with np.errstate(over="ignore"):
+            scores = numbers_of(plain(columns.column(self.score_column))).values.astype(np.float32)
+        is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
+        names = np.full(len(scores), "", object)
+        if self.model_column in columns.schema.names:
+            found = texts(plain(columns.column(self.model_column)))[0]
+            names = found.fill_null("").to_numpy(zero_copy_only=False)
+        is_own, is_unnamed = names == self.model, names == ""
+        # A client may log no model name. If its scores are on another scale, they are not this model's.
+        if (is_valid | np.isnan(scores))[is_unnamed].all():
+            is_own |= is_unnamed
+        return np.where(is_own & is_valid, scores, np.float32(np.nan))
