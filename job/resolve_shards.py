@@ -21,7 +21,7 @@ from trilith.ps.buckets import specs_by_shard
 from trilith.ps.dense import DenseSpec
 from trilith.ps.features import reserved_features
 from trilith.ps.initializers import Initializer
-from trilith.ps.optimizers import GAINS, Kalman, Sgd
+from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sgd
 from trilith.ps.shard import ShardSpec
 from trilith.ps.state.names import name_tables, name_tables_in
 from trilith.ps.store.description import ttl_in
@@ -355,6 +355,8 @@ def _fingerprint(
     Learning rates, admission, TTLs, the shard count and table capacity are excluded, so they may change
     between runs.
     """
+    # Quantiles were running means in earlier releases, and their meaning has not changed.
+    renamed = {QuantileSketch.name: RunningMean.name}
     described = {
         "features": features.fingerprint(),
         "model": job.settings.model.identity(),
@@ -363,8 +365,9 @@ def _fingerprint(
             for table in tables
         },
         "dense": {
-            variable.name: [variable.shape, variable.optimizer.name, variable.init_scale]
+            variable.name: [variable.shape, renamed.get(rule, rule), variable.init_scale]
             for variable in dense
+            for rule in [variable.optimizer.name]
         },
         "seed": job.settings.train.seed,
     }

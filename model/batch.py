@@ -102,7 +102,6 @@ class Batch:
     names: The original ID strings, for features that store them.
     exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
     ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
-    is_few: Whether the stream comes in batches that are too small to estimate quantiles from.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     """
 
@@ -118,7 +117,6 @@ class Batch:
     sampling: NegativeSampling | None = None
     exact: npt.NDArray[np.complex128] | None = None
     ranks: I64 | None = None
-    is_few: bool = False
     served: F32 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:

@@ -8,9 +8,7 @@ timestamps do no harm.
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
-from statistics import NormalDist
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -22,13 +20,19 @@ from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape, LayeredModel
 from trilith.model.scratch import SavedForward
-from trilith.ps.optimizers import RunningMean
+from trilith.ps.optimizers.quantiles import (
+    ROW_WIDTH,
+    SCORES,
+    QuantileSketch,
+    samples_of,
+    with_own_quantiles,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.model.batch import Batch, Inputs
+    from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
@@ -36,21 +40,6 @@ if TYPE_CHECKING:
     from trilith.model.model import Layered, Model
 
 QUANTILES = "quantiles"
-# The grid is denser in the middle, where most values are. The last point cuts off a tail of 1 in 120.
-SCORES: F32 = np.array(
-    [-2.4, -2, -1.6, -1.2, -0.9, -0.6, -0.3, 0, 0.3, 0.6, 0.9, 1.2, 1.6, 2, 2.4], np.float32
-)
-_SHARES = np.array([NormalDist().cdf(float(score)) for score in SCORES])
-# The number of rows sampled to estimate a batch's quantiles.
-_SAMPLE_ROWS = 1_024
-# The number of rows that small batches are collected to. The first collections are smaller, and double in size.
-_COLLECTED_ROWS = 64
-# Golden-ratio sample positions, which are evenly spread and do not alias with periodic data.
-_PLACES = np.arange(_SAMPLE_ROWS) * (math.sqrt(5) - 1) / 2 % 1
-# The growth between neighboring quantiles of a log-normal distribution with sigma 3.
-_STRETCH = np.float32(4.0)
-# The number of examples after which quantiles start to forget, since distributions drift.
-_HORIZON = 1e5
 # A score large enough that subtracting an offset loses no precision.
 _FAR = 2.0**40
 
@@ -65,9 +54,6 @@ class Normaliser:
         self.names = layout.normalised
         self._width = layout.dense_width
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
-        # The small batches that no update covers yet, their rows, and the rows that the last update covered.
-        self._waiting: list[F32] = []
-        self._rows = self._covered = 0
         self._level: F32 = np.empty(len(SCORES), np.float32)
 
     def dense_shapes(self) -> dict[str, DenseShape]:
@@ -75,63 +61,26 @@ class Normaliser:
 
         The first row is unused, so that the variable persists when features are added or removed.
         """
-        width = 1 + len(SCORES)
         parts = ((("", 1), *((name, 1) for name in self.names)), None)
-        return {
-            QUANTILES: DenseShape(
-                (1 + len(self.names), width),
-                parts=parts,
-                optimizer=RunningMean(group=width, horizon=_HORIZON),
-            )
-        }
-
-    def update(self, batch: Batch) -> dict[str, F32]:
-        """Return a batch's update to the running quantiles. The rows of small batches are collected first."""
-        if not batch.is_few or not self.names:
-            return self.gradient(batch.dense)
-        self._waiting.append(batch.dense.copy())
-        self._rows += batch.size
-        if self._rows < min(2 * self._covered, _COLLECTED_ROWS):
-            return {QUANTILES: np.zeros((1 + len(self.names), 1 + len(SCORES)), np.float32)}
-        waiting, self._waiting, self._covered, self._rows = self._waiting, [], self._rows, 0
-        return self.gradient(np.concatenate(waiting))
+        shape = (1 + len(self.names), ROW_WIDTH)
+        return {QUANTILES: DenseShape(shape, parts=parts, optimizer=QuantileSketch())}
 
     def gradient(self, dense: F32) -> dict[str, F32]:
-        """Return the quantiles of a batch's numeric inputs, as an update to the running quantiles."""
-        if not self.names:
+        """Return a sample of a batch's numeric inputs (float32[n, k]), as an update to the running quantiles."""
+        if not self.names or not len(dense):
             return {}
-        n = len(dense)
-        sample = dense[:, self._columns]
-        if n > _SAMPLE_ROWS:
-            sample = sample[(_PLACES * n).astype(np.int64)]
-        ranked = np.sort(sample, axis=0)  # NaN last
-        counts = len(sample) - np.isnan(sample).sum(axis=0)
-        whole = np.zeros((1 + len(self.names), 1 + len(SCORES)), np.float32)
-        out = whole[1:]
-        # Interpolate between neighbors, median-unbiased (Hyndman and Fan 1996, definition 8).
-        last = np.maximum(counts - 1, 0)[:, None]
-        at = np.clip(_SHARES * (counts[:, None] + 1 / 3) - 2 / 3, 0, last)
-        low = at.astype(np.int64)
-        high = np.minimum(low + 1, last)
-        if len(sample):
-            each = np.arange(len(self.names))[:, None]
-            below, above = ranked[low, each], ranked[high, each]
-            found = below + (at - low).astype(np.float32) * (above - below)
-            out[:, 1:] = np.where(counts[:, None] > 0, _without_outliers(found), 0)
-            out[:, 0] = counts * (n / len(sample))
-        return {QUANTILES: whole}
+        return {QUANTILES: samples_of(dense, self._columns)}
 
     def scores(self, dense: F32, known: F32 | None, own: Mapping[str, F32]) -> F32:
         """Return the numeric inputs (float32[n, k]) quantile-normalized to a standard normal distribution.
 
         known: The running quantiles from the shard.
-        own: This batch's quantiles, for columns without running quantiles. A column with neither becomes 0.
+        own: This batch's gradient(), for columns without running quantiles. A column with neither becomes 0.
         """
         if not self.names or known is None:
             return dense
-        unknown = known[:, 0] <= 0
-        if own and unknown.any():
-            known = np.where(unknown[:, None], own[QUANTILES], known)
+        if own:
+            known = with_own_quantiles(known, own[QUANTILES])
         out = np.empty_like(dense)
         write = normal_scores_of_few if dense.size <= BRIEF else normal_scores
         write(
@@ -162,21 +111,6 @@ class Normaliser:
         found = numbers.then("IsNaN").then("Where", 0.0, found)
         is_scored = np.isin(np.arange(self._width), self._columns)
         return numbers.graph.node("Where", is_scored, found, numbers)
-
-
-def _without_outliers(quantiles: F32) -> F32:
-    """Limit the effect of a single outlier on the quantiles (float32[c, q]) of a small batch.
-
-    Going outward, each quantile is at most _STRETCH times as far from the median as the previous one.
-    """
-    middle = quantiles.shape[1] // 2
-    distances = quantiles - quantiles[:, middle, None]
-    for step in (1, -1):
-        for at in range(middle + 2 * step, middle + (middle + 1) * step, step):
-            limit = _STRETCH * np.abs(distances[:, at - step])
-            bounded = np.clip(distances[:, at], -limit, limit)
-            distances[:, at] = np.where(limit > 0, bounded, distances[:, at])
-    return quantiles[:, middle, None] + distances
 
 
 class Normalised:
@@ -246,7 +180,7 @@ class Normalised:
     def _scored(self, inputs: Inputs) -> Inputs:
         batch = inputs.batch
         learning = batch.labels is not None
-        self._quantiles = self._normaliser.update(batch) if learning else {}
+        self._quantiles = self._normaliser.gradient(batch.dense) if learning else {}
         dense = self._normaliser.scores(batch.dense, inputs.dense.get(QUANTILES), self._quantiles)
         if dense is batch.dense:
             return inputs
@@ -266,7 +200,7 @@ class Normalised:
         return dlogits
 
     def backward(self, dlogits: F32) -> Gradients:
-        """Return the last forward pass's gradients, plus the batch's quantiles and label statistics."""
+        """Return the last forward pass's gradients, plus the updates to the quantiles and label statistics."""
         inputs, logits = self._pending.take()
         found = self.inner.backward(self._within(dlogits, inputs))
         dense = {**found.dense, **self._quantiles}
@@ -303,7 +237,7 @@ class NormalisedLayers(Normalised):
         return found._replace(logits=logits)
 
     def backward_layers(self, dlogits: F32) -> Gradients:
-        """Return the layers' gradients, plus the batch's quantiles."""
+        """Return the layers' gradients, plus the update to the quantiles."""
         inputs, _ = self._pending.take()
         found = self._layered.backward_layers(self._within(dlogits, inputs))
         return Gradients(found.rows, {**found.dense, **self._quantiles})

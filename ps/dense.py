@@ -15,7 +15,7 @@ from trilith.ps.dense_slices import slice_of
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
-from trilith.ps.optimizers import RunningMean
+from trilith.ps.optimizers import QuantileSketch, RunningMean
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.table.arrays import for_kernel
 
@@ -99,7 +99,7 @@ class _Variable:
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
         self.hyper = spec.optimizer.hyper()
-        self.words: F32 = np.empty(
+        self.words: F32 = np.zeros(
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
         self.step: _OpenStep | None = None
@@ -188,8 +188,11 @@ class DenseStore:
         Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
         """
         for name, grad in grads.items():
-            shape = self._known(name).spec.shape
-            if grad.shape != shape or grad.dtype != np.float32:
+            spec = self._known(name).spec
+            shape = spec.shape
+            if isinstance(spec.optimizer, QuantileSketch):
+                spec.optimizer.check(name, shape, grad)
+            elif grad.shape != shape or grad.dtype != np.float32:
                 raise ShapeError(
                     f"gradient of dense variable {name!r} is {grad.dtype}{list(grad.shape)}, "
                     f"expected float32{list(shape)}"
@@ -206,7 +209,12 @@ class DenseStore:
         for name, grad in grads.items():
             variable = self._variables[name]
             spec = variable.spec
-            flat = for_kernel(np.ascontiguousarray(grad)).reshape(-1)
+            variable.moved = True
+            given = for_kernel(np.ascontiguousarray(grad))
+            if isinstance(spec.optimizer, QuantileSketch):
+                spec.optimizer.merge(variable.weights, variable.state, given)
+                continue
+            flat = given.reshape(-1)
             if origin is None or isinstance(spec.optimizer, RunningMean):
                 variable.step = None
             else:
@@ -218,7 +226,6 @@ class DenseStore:
                 flat,
                 variable.hyper,
             )
-            variable.moved = True
 
     def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
         """Return a variable's spec, storage and hyperparameters, so that a kernel can update it in place.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.ps.state.legacy import unordered_width
+from trilith.ps.state.legacy import QUANTILES, unordered_width
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
@@ -31,7 +31,9 @@ def digest_of(base: Block) -> str:
     for name, variable in sorted(base.dense.items()):
         digest.update(name.encode())
         digest.update(variable.weights.tobytes())
-        digest.update(variable.state.tobytes())
+        # A migration adds only empty sketches (ps.store.migration), and keeps the digest.
+        if name != QUANTILES or variable.state.any():
+            digest.update(variable.state.tobytes())
     digest.update(repr(sum(base.positions.values())).encode())
     digest.update(repr(base.event_ts_us).encode())
     return digest.hexdigest()

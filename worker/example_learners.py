@@ -127,7 +127,7 @@ class ExampleLearner(SynchronousLearner):
 
     def _push_of(self, ready: Ready) -> ExamplePush:
         batch = ready.prepared.batch
-        quantiles = self._normaliser.update(batch)
+        quantiles = self._normaliser.gradient(batch.dense)
         dense = self._shard.pull_dense() if quantiles else {}
         return self._normalised(ready, dense, quantiles)
 
@@ -177,7 +177,7 @@ class TieredLearner(ExampleLearner):
 
     def _push_of(self, ready: Ready) -> ExamplePush:
         batch, dense = ready.prepared.batch, self._shard.pull_dense()
-        quantiles = self._normaliser.update(batch)
+        quantiles = self._normaliser.gradient(batch.dense)
         examples = self._normalised(ready, dense, quantiles)
         if not batch.size:
             return examples

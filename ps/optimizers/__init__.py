@@ -8,6 +8,7 @@ from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import BASE_RATE, GAINS, Kalman, RunningMean
+from trilith.ps.optimizers.quantiles import QuantileSketch
 from trilith.ps.optimizers.registry import OPTIMIZERS, optimizer_from_mapping, settings_of
 from trilith.ps.optimizers.spec import Optimizer
 
@@ -23,6 +24,7 @@ __all__ = [
     "Kalman",
     "Momentum",
     "Optimizer",
+    "QuantileSketch",
     "RowwiseAdaGrad",
     "RunningMean",
     "Sgd",

@@ -21,7 +21,7 @@ def initial_state(optimizer: Optimizer, weights: F32) -> F32:
     FTRL computes its weights from its state, so its state is set to reproduce the given weights.
     """
     width = weights.shape[1]
-    words = np.empty(width + optimizer.state_width(width), np.float32)
+    words = np.zeros(width + optimizer.state_width(width), np.float32)
     init_variable(
         np.int64(Initializer().code),
         np.int64(optimizer.kind),

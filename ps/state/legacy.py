@@ -1,6 +1,7 @@
-"""Read state tables in the format of releases up to 499ec90.
+"""Read state tables and quantiles in the format of releases up to 499ec90.
 
-Those releases stored no event sort keys (ps.event_order), and described counters in a sentence.
+Those releases stored no event sort keys (ps.event_order), described counters in a sentence, and kept no sketch
+behind their quantiles.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from typing import Any
 
 from trilith.ps.event_order import ENTRY, ORDER_WORDS
 
+# The name of the dense variable with the quantiles of numeric inputs.
+QUANTILES = "quantiles"
 _COUNTERS = re.compile(r"tally of (\d+) over ([\d, ]+) s(?: with sums of (.*))?")
 # Rows of these tables have one event order for each entry, or one for the whole row.
 _ORDER_PER_ENTRY = ("@histories", "@attributes")

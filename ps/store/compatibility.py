@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from trilith.ps.features import feature_differences
 from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.dense_fit import PartNames, can_fit
-from trilith.ps.store.migration import migrated
+from trilith.ps.store.migration import migrated, migrated_dense
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -68,10 +68,8 @@ def differences(
         if name not in job.dense:
             found.append(f"dense variable {name} is in the store, not in the job")
             continue
-        now = job.dense[name]
-        found += [
-            f"dense variable {name}: {how}" for how in _dense_differences(variable, now, names)
-        ]
+        before, now = migrated_dense(name, variable), job.dense[name]
+        found += [f"dense variable {name}: {how}" for how in _dense_differences(before, now, names)]
     return found
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.features import renamed_features
+from trilith.ps.store.migration import migrated_dense
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -73,7 +74,8 @@ class DenseFit:
             if before is None or axes is None:
                 continue
             extents = zip(before.shape, spec.shape, axes, strict=True)
-            if not all(_is_whole(*along) for along in extents):
+            is_current = migrated_dense(spec.name, before) is before
+            if not is_current or not all(_is_whole(*along) for along in extents):
                 self._fits[spec.name] = replace(spec, held=None), axes
 
     @property
@@ -88,11 +90,12 @@ class DenseFit:
         spec, axes = self._fits[name]
         into, out_of = (np.ix_(*(axis[side] for axis in axes)) for side in (0, 1))
         begun = self._begun(spec)
-        by_element = _states_by_element(spec)
-        for new, old in zip(
-            _by_element(begun, by_element), _by_element(stored, by_element), strict=True
-        ):
+        if not stored.state.size:  # migrated quantiles keep their empty sketches
+            begun.weights[into] = stored.weights[out_of]
+            return begun
+        for new, old in zip(_by_element(begun, spec), _by_element(stored, spec), strict=True):
             new[into] = old[out_of]
+        by_element = _states_by_element(spec)
         # The remaining state, such as the step count, belongs to the whole variable.
         begun.state[by_element * begun.weights.size :] = stored.state[
             by_element * stored.weights.size :
@@ -108,15 +111,12 @@ class DenseFit:
             DenseStore([one], self._seed).export()[spec.name]
             for one in (spec, replace(spec, init_scale=None))
         )
-        by_element = _states_by_element(spec)
         for axis, parts in enumerate(spec.parts):
             for name, begin, extent in _with_begins(parts or ()):
                 if self._names.is_number(name):
                     here = (slice(None),) * axis + (slice(begin, begin + extent),)
                     for new, zero in zip(
-                        _by_element(begun, by_element),
-                        _by_element(at_zero, by_element),
-                        strict=True,
+                        _by_element(begun, spec), _by_element(at_zero, spec), strict=True
                     ):
                         new[here] = zero[here]
         return begun
@@ -184,8 +184,13 @@ def _states_by_element(spec: DenseSpec) -> int:
     return spec.optimizer.state_width(3) - spec.optimizer.state_width(2)
 
 
-def _by_element(variable: DenseDelta, states: int) -> list[F32]:
+def _by_element(variable: DenseDelta, spec: DenseSpec) -> list[F32]:
     """Return the weights and each per-weight optimizer state, as views with the same shape."""
-    weights = variable.weights
+    # Imported lazily, because loading its kernels is too slow for offline commands.
+    from trilith.ps.optimizers import QuantileSketch
+
+    weights, states = variable.weights, _states_by_element(spec)
+    if isinstance(spec.optimizer, QuantileSketch):  # its state is stored row by row
+        return [weights, *np.moveaxis(variable.state.reshape(*weights.shape, states), -1, 0)]
     kept = variable.state[: states * weights.size].reshape(states, *weights.shape)
     return [weights, *kept]

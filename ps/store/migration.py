@@ -1,22 +1,24 @@
 """Migrate the state tables of releases up to 499ec90, whose rows had no event sort keys (ps.event_order).
 
 Sort keys are the last words of a row, and 0 is a valid key, so the migration pads each row with zeros.
+Their quantiles get empty sketches, which start from the stored quantiles at the next update.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from math import prod
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ps.merge_rules import LATEST
 from trilith.ps.state.counters import WindowedCounters
-from trilith.ps.state.legacy import ordered_width
+from trilith.ps.state.legacy import QUANTILES, ordered_width
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.store.description import TableDescription
+    from trilith.ps.store.description import DenseDescription, TableDescription
 
 
 def migrated(name: str, table: TableDescription) -> TableDescription:
@@ -26,6 +28,17 @@ def migrated(name: str, table: TableDescription) -> TableDescription:
     if table.optimizer == "sgd" and (width := ordered_width(name, table.width)) > table.width:
         return replace(table, width=width, optimizer=LATEST)
     return table
+
+
+def migrated_dense(name: str, variable: DenseDescription) -> DenseDescription:
+    """Return the description that a stored dense variable has after its migration, if it needs one."""
+    if (name, variable.optimizer) != (QUANTILES, "running_mean"):
+        return variable
+    # Imported lazily, because loading its kernels is too slow for offline commands.
+    from trilith.ps.optimizers import QuantileSketch
+
+    state_size = QuantileSketch().state_width(prod(variable.shape))
+    return replace(variable, optimizer=QuantileSketch.name, state_size=state_size)
 
 
 def padded(rows: TableDelta, width: int) -> TableDelta:

@@ -19,6 +19,7 @@ from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.compatibility import rows_reset
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.description import describe
+from trilith.ps.store.migration import migrated_dense
 from trilith.ps.store.reset_filter import ResetFilter, filter_for
 
 if TYPE_CHECKING:
@@ -124,9 +125,10 @@ def transfer_differences(
 def _with_new_state(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> dict[str, str]:
+    dense = {name: migrated_dense(name, one) for name, one in stored.dense.items()}
     pairs = {
         name: (one.optimizer, of[name].optimizer)
-        for before, of in ((stored.tables, job.tables), (stored.dense, job.dense))
+        for before, of in ((stored.tables, job.tables), (dense, job.dense))
         for name, one in before.items()
         if name in of and name not in reset and name not in stored.state_tables
     }

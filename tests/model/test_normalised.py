@@ -92,8 +92,27 @@ def test_a_column_that_is_mostly_zero_tells_the_rest_apart() -> None:
     assert found[0] > found[1] + 1
 
 
+@pytest.mark.parametrize("batch_size", [1, 64, 1_024])
+def test_scores_do_not_depend_on_the_order_of_the_stream(batch_size: int) -> None:
+    z = np.sort(normal(n=5_000))
+    inner = np.abs(z) < 1.6
+    np.testing.assert_allclose(scores_of(z, batch_size)[inner], z[inner], atol=0.1)
+
+
+def test_a_column_without_quantiles_is_scored_by_its_own_batch() -> None:
+    layout = FeatureLayout((), ("known", "new", "absent"), ("known", "new", "absent"))
+    z = normal(n=256)
+    absent = np.full(256, np.nan)
+    normaliser, store = learned([np.stack([z, absent, absent], axis=1).astype(np.float32)], layout)
+    batch = np.stack([z + 100, z + 100, absent], axis=1).astype(np.float32)
+    found = normaliser.scores(batch, store.values()[QUANTILES], normaliser.gradient(batch))
+    assert (found[:, 0] > 2.3).all()
+    assert np.corrcoef(found[:, 1], z)[0, 1] > 0.99
+    assert not found[:, 2].any()
+
+
 def test_a_missing_number_is_in_the_middle_and_teaches_nothing() -> None:
-    x = normal(3, 1_024).astype(np.float32)
+    x = normal(3, 256).astype(np.float32)
     dense = np.stack([x, x], axis=1)
     gaps = dense.copy()
     gaps[::2, 0] = np.nan

@@ -31,7 +31,7 @@ from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from typing import Any
 
     from trilith.base.arrays import U64
@@ -51,7 +51,6 @@ class _Reading:
 
     source: Source
     passes: int
-    is_few: bool
 
 
 class InlineEngine:
@@ -101,7 +100,7 @@ class InlineEngine:
             name=plan.name,
             weights=_ShardWeights(self.shards, self.client),
         )
-        self._reading = _Reading(NoSource(), 1, is_few=False)
+        self._reading = _Reading(NoSource(), 1)
         # Do not keep the first data set alive.
         self.plan = replace(plan, source=NoSource(), fit_model=None, make_shards=None)
 
@@ -128,18 +127,17 @@ class InlineEngine:
         between_batches: Callable[[], None],
         *,
         passes: int,
-        is_few: bool = False,
     ) -> None:
         """Train on the records of a finite source that the model has not trained on yet.
 
-        passes: The passes to reach, including those of earlier calls. is_few: See Batch.is_few.
+        passes: The passes to reach, including those of earlier calls.
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
         at, stream = self.client.positions(), self._stream
         resume(source, positions_in_all_passes(at, passes), self.event_ts_us)
         recognise(source, [name for name in at if not pass_of(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
-        self._reading = _Reading(source, passes, is_few)
+        self._reading = _Reading(source, passes)
         self.ledger.forget_unusable()
         try:
             self._loop.learn(stream, stream.take_up(self.shards, []), between_batches)
@@ -203,13 +201,7 @@ class InlineEngine:
         reading = self._reading
         train = replace(self.plan.train, passes=reading.passes)
         plan = replace(self.plan, source=reading.source, train=train)
-        for number, batches in open_stream(plan, self.clock, *arguments):
-            yield number, _as_few(batches) if reading.is_few else batches
-
-
-def _as_few(batches: Iterator[Prepared]) -> Iterator[Prepared]:
-    for prepared in batches:
-        yield replace(prepared, batch=replace(prepared.batch, is_few=True))
+        return open_stream(plan, self.clock, *arguments)
 
 
 class _ShardWeights:

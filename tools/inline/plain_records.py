@@ -53,7 +53,7 @@ class PlainRecords:
         self._fids = np.zeros(len(self._ids), np.uint64)
         dense, labels = np.zeros((1, len(self._numbers)), np.float32), np.zeros(1, np.float32)
         spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
-        self._batch = Batch(1, {}, dense, times, labels, spans, is_few=True)
+        self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         self._example = replace(learner.examples_of(self._batch, flat), inputs=dense.copy())
         self._steps: ShardSteps | None = None
@@ -107,7 +107,7 @@ class PlainRecords:
         steps = self._steps or self._begin()
         if not self._numbers:
             return steps.learn(event_ts_us)
-        quantiles = self._normaliser.update(self._batch)
+        quantiles = self._normaliser.gradient(self._batch.dense)
         self._normalize(steps, quantiles)
         return steps.learn(event_ts_us, quantiles)
 

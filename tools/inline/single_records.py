@@ -117,7 +117,6 @@ class SingleRecords:
         for one in prepared.records.rejected:
             found = "" if one.value is None else f" (found {one.value})"
             raise RecordsError(f"the record cannot be trained on: {one.reason}{found}")
-        prepared = replace(prepared, batch=replace(prepared.batch, is_few=True))
         return self._engine.readied(prepared, self._learner)
 
     def _prepared(self, records: MicroBatch) -> Prepared:

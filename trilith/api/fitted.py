@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
     from trilith.tools.inline.engine import InlineEngine
 
-# Tables with fewer rows may be equal by chance, and are too small to estimate quantiles from.
+# Tables with fewer rows may be equal by chance.
 _FEW_ROWS = 32
 
 
@@ -67,7 +67,7 @@ class Fitted:
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
         retimed = ledger.retimed
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
-            engine.train(source, show, passes=passes, is_few=is_few)
+            engine.train(source, show, passes=passes)
         for reason, count in ledger.quarantine.reasons.items():
             if new := count - reasons.get(reason, 0):
                 warn(f"{new:,} records were skipped: {reason}")

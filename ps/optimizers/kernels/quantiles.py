@@ -1,0 +1,214 @@
+"""A fixed-size quantile sketch with exact ties and exponential forgetting (ADR 0098).
+
+A sketch is a sorted list of weighted points. An exact point stands for equal values. If the list is too long,
+light neighbors are replaced by their mean, as in a merging t-digest (Dunning and Ertl 2019). A mean is marked by
+a negative weight. Single values wait in a sorted buffer, so that many share the cost of one merge.
+
+A sketch is float32[SKETCH_WIDTH]: the numbers of points and of buffered values, the phase of thinning, the
+points as (value, weight) pairs, and the buffer. All zeros is the empty sketch.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.jit.decorators import called_with, inlined, kernel, out_of_line
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, I64, Int
+
+POINTS, BUFFERED = 127, 63
+_N_POINTS, _N_BUFFERED, _PHASE, _POINTS_AT = 0, 1, 2, 3
+_BUFFER_AT = _POINTS_AT + 2 * POINTS
+SKETCH_WIDTH = _BUFFER_AT + BUFFERED
+# Stands for NaN in a sample, because a push must be finite. It sorts last.
+MISSING = np.float32(1e15)
+_LARGEST = np.float32(9e14)
+# A mean at the rank share p weighs at most this times sqrt(p (1 - p)) of the total, so tails are precise.
+_COARSENESS = 0.05
+# The buffer holds less than this share of the count, which is less than the outermost quantile's tail.
+_LAG = 1 / 128
+# Once a sketch has this many times a sample's weight, it merges only every k-th sorted value. The stride k
+# leaves at least _THINNED values.
+_MATURE, _THINNED, _LONGEST_STRIDE = 16, 16, 8
+# Golden-ratio steps choose the first of these values evenly, even for workers that take turns.
+_GOLDEN = 0.6180339887498949
+# Forgetting removes a point below this share of the total, long before its weight becomes subnormal.
+_NEGLIGIBLE = 1e-12
+# The points between two neighboring quantiles, in a sketch that starts from quantiles.
+_SEEDS = 6
+
+
+@called_with(matrices="values out")
+@kernel
+def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
+    """Copy some rows and columns of `values` (float32[n, k]) to `out` (float32[1 + columns, rows]), transposed.
+
+    The first row of `out` gets the number of rows that each sampled row stands for. NaN becomes MISSING.
+    """
+    for i in range(len(rows)):
+        out[0, i] = len(values) / len(rows)
+    for c in range(len(columns)):
+        for i in range(len(rows)):
+            x = values[rows[i], columns[c]]
+            out[1 + c, i] = MISSING if x != x else min(max(x, -_LARGEST), _LARGEST)
+
+
+@inlined
+def _append(points: F64, n: Int, value: float, weight: float) -> Int:
+    """Append a point, or add its weight to an equal last point. Return the number of points."""
+    if n and points[2 * n - 2] == value:
+        last = points[2 * n - 1]
+        both = abs(last) + abs(weight)
+        points[2 * n - 1] = both if max(last, weight) > 0 else -both
+        return n
+    points[2 * n], points[2 * n + 1] = value, weight
+    return n + 1
+
+
+@out_of_line
+def _merge(points: F64, n: Int, values: F32, stride: Int, weight: float, out: F64) -> Int:
+    """Merge n points and every stride-th of the sorted `values` into `out`. Return the number of points."""
+    size: Int = 0
+    at: Int = 0
+    for i in range(n):
+        while at < len(values) and values[at] < points[2 * i]:
+            size = _append(out, size, np.float64(values[at]), stride * weight)
+            at += stride
+        size = _append(out, size, points[2 * i], points[2 * i + 1])
+    for i in range(at, len(values), stride):
+        size = _append(out, size, np.float64(values[i]), stride * weight)
+    return size
+
+
+@inlined
+def _seed(quantiles: F32, shares: F64, count: float, points: F64) -> Int:
+    """Write points that have the given quantiles and total weight. Return their number."""
+    n = _append(points, 0, np.float64(quantiles[0]), shares[0] * count)
+    high = np.float64(quantiles[0])
+    for j in range(1, len(shares)):
+        low, high = high, max(high, np.float64(quantiles[j]))
+        weight = (shares[j] - shares[j - 1]) * count / _SEEDS
+        for i in range(_SEEDS):
+            value = low + (high - low) * (i + 0.5) / _SEEDS
+            n = _append(points, n, value, weight if low == high else -weight)
+    return _append(points, n, high, (1 - shares[-1]) * count)
+
+
+@inlined
+def _compress(points: F64, n: Int, total: float, coarseness: float) -> Int:
+    """Replace runs of light points with their means, in place. Return the number of points."""
+    size, begin, before = 0, 0, 0.0
+    while begin < n:
+        value, signed = points[2 * begin], points[2 * begin + 1]
+        weight, moment, end = abs(signed), 0.0, begin + 1
+        while end < n:
+            more = abs(points[2 * end + 1])
+            both = weight + more
+            rank = before + 0.5 * both
+            if both * both > coarseness * coarseness * rank * (total - rank):
+                break
+            weight, moment = both, moment + more * (points[2 * end] - value)
+            end += 1
+        points[2 * size] = value + moment / weight
+        points[2 * size + 1] = signed if end == begin + 1 else -weight
+        size, begin, before = size + 1, end, before + weight
+    return size
+
+
+@inlined
+def _read_quantiles(points: F64, n: Int, total: float, shares: F64, out: F32) -> None:
+    """Interpolate quantiles. An exact point covers its whole range of ranks, and a mean only the middle."""
+    j, before, last_rank, last = 0, 0.0, 0.0, points[0]
+    for i in range(n):
+        value, signed = points[2 * i], points[2 * i + 1]
+        first_rank = before - 0.5 * min(signed, 0.0)
+        end_rank = first_rank + max(signed, 0.0)
+        while j < len(shares) and shares[j] * total <= end_rank:
+            short = first_rank - shares[j] * total
+            out[j] = (
+                value - (value - last) * short / (first_rank - last_rank) if short > 0 else value
+            )
+            j += 1
+        before, last_rank, last = before + abs(signed), end_rank, value
+    for rest in range(j, len(shares)):
+        out[rest] = last
+
+
+@inlined
+def _buffer(sketch: F32, values: F32) -> None:
+    n = np.int64(sketch[_N_BUFFERED])
+    for i in range(len(values)):
+        at = _BUFFER_AT + n + i
+        while at > _BUFFER_AT and sketch[at - 1] > values[i]:
+            sketch[at] = sketch[at - 1]
+            at -= 1
+        sketch[at] = values[i]
+    sketch[_N_BUFFERED] = n + len(values)
+
+
+@inlined
+def _store(points: F64, n: Int, total: float, scale: float, sketch: F32) -> None:
+    size = 0
+    for i in range(n):
+        if abs(points[2 * i + 1]) > _NEGLIGIBLE * total:
+            sketch[_POINTS_AT + 2 * size] = points[2 * i]
+            sketch[_POINTS_AT + 2 * size + 1] = points[2 * i + 1] * scale
+            size += 1
+    sketch[_N_POINTS], sketch[_N_BUFFERED] = size, 0
+
+
+@called_with(matrices="samples quantiles sketches scratch")
+@kernel
+def merge_samples(
+    samples: F32, quantiles: F32, sketches: F32, shares: F64, horizon: float, scratch: F64
+) -> None:
+    """Merge a sample of each of c columns into its sketch, and update its quantiles.
+
+    samples: float32[1 + c, m], from write_samples(), with each row sorted.
+    quantiles: float32[1 + c, 1 + q], a count and the quantile at each of `shares` (float64[q], q <= 20).
+    sketches: float32[1 + c, SKETCH_WIDTH]. An empty sketch with a count starts from its quantiles.
+    horizon: The largest count. Beyond it, all weights shrink in proportion.
+    scratch: float64[2, 2 * (POINTS + BUFFERED + m)]. The first row of the other arrays belongs to no column.
+    """
+    weight = np.float64(samples[0, 0])
+    points, other = scratch[0], scratch[1]
+    for c in range(1, len(samples)):
+        m = samples.shape[1]
+        while m and samples[c, m - 1] >= MISSING:
+            m -= 1
+        if not m:
+            continue
+        values, sketch, count = samples[c, :m], sketches[c], np.float64(quantiles[c, 0])
+        n: Int = np.int64(sketch[_N_POINTS])
+        buffered = np.int64(sketch[_N_BUFFERED])
+        if weight == 1 and buffered + m <= min(BUFFERED, _LAG * count):
+            _buffer(sketch, values)
+            continue
+        for i in range(2 * n):
+            points[i] = sketch[_POINTS_AT + i]
+        if not n and count > 0:
+            n = _seed(quantiles[c, 1:], shares, count, points)
+        merged, spare = points, other
+        if buffered:
+            n = _merge(
+                points, n, sketch[_BUFFER_AT : _BUFFER_AT + buffered], np.int64(1), 1.0, other
+            )
+            merged, spare = other, points
+        stride, phase = np.int64(1), np.float64(sketch[_PHASE]) % 1.0
+        if m >= 2 * _THINNED and count >= _MATURE * weight * m:
+            stride = np.int64(min(m // _THINNED, _LONGEST_STRIDE))
+            sketch[_PHASE] = phase + _GOLDEN
+        n = _merge(merged, n, values[np.int64(phase * stride) :], stride, weight, spare)
+        total = 0.0
+        for i in range(n):
+            total += abs(spare[2 * i + 1])
+        coarseness = _COARSENESS
+        while n > POINTS:
+            n = _compress(spare, n, total, coarseness)
+            coarseness *= 1.25
+        _read_quantiles(spare, n, total, shares, quantiles[c, 1:])
+        quantiles[c, 0] = min(total, horizon)
+        _store(spare, n, total, min(horizon / total, 1.0), sketch)

@@ -1,0 +1,104 @@
+"""A dense variable of running quantiles, which merges samples into a sketch of each column (ADR 0098)."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from statistics import NormalDist
+from typing import TYPE_CHECKING, ClassVar
+
+import numpy as np
+
+from trilith.base.errors import ShapeError
+from trilith.ps.kernels import optimize
+from trilith.ps.optimizers.kernels.quantiles import (
+    BUFFERED,
+    MISSING,
+    POINTS,
+    SKETCH_WIDTH,
+    merge_samples,
+    write_samples,
+)
+from trilith.ps.optimizers.spec import Optimizer, packed
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64
+
+# The normal scores of the quantiles. The grid is denser in the middle, where most values are. The last point
+# cuts off a tail of 1 in 120.
+SCORES: F32 = np.array(
+    [-2.4, -2, -1.6, -1.2, -0.9, -0.6, -0.3, 0, 0.3, 0.6, 0.9, 1.2, 1.6, 2, 2.4], np.float32
+)
+ROW_WIDTH = 1 + len(SCORES)
+_SHARES = np.array([NormalDist().cdf(float(score)) for score in SCORES])
+_SAMPLE_ROWS = 256
+_ALL_ROWS = np.arange(_SAMPLE_ROWS)
+# Golden-ratio sample positions, which are evenly spread and do not alias with periodic data.
+_PLACES = np.sort((_ALL_ROWS + 0.5) * (math.sqrt(5) - 1) / 2 % 1)
+
+
+@dataclass(frozen=True, slots=True)
+class QuantileSketch(Optimizer):
+    """A pseudo-optimizer for the running quantiles of c columns. Its "gradients" come from samples_of().
+
+    The variable is float32[1 + c, ROW_WIDTH]: an unused row, then each column's count and its quantile at each
+    of SCORES. The sketches are the optimizer state, row by row, so replicas do not receive them.
+
+    horizon: The number of values after which old values start to fade.
+    """
+
+    horizon: float = 1e5
+
+    # The kernels of ps.kernels.optimize only initialize the variable.
+    kind: ClassVar[int] = optimize.RUNNING_MEAN
+    name: ClassVar[str] = "quantile_sketch"
+
+    def state_width(self, width: int) -> int:
+        return width * (SKETCH_WIDTH // ROW_WIDTH)
+
+    def hyper(self) -> F32:
+        return packed(self.horizon)
+
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
+        """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
+        fits = samples.ndim == 2 and shape == (len(samples), ROW_WIDTH) and samples.size
+        if not fits or samples.dtype != np.float32 or not samples[0, 0] >= 1:
+            raise ShapeError(
+                f"the samples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
+                f"expected float32[{shape[0]}, n] with a weight of at least 1 in the first row"
+            )
+
+    def merge(self, quantiles: F32, state: F32, samples: F32) -> None:
+        """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
+        scratch = np.empty((2, 2 * (POINTS + BUFFERED + samples.shape[1])))
+        sketches = state.reshape(-1, SKETCH_WIDTH)
+        merge_samples(samples, quantiles, sketches, _SHARES, self.horizon, scratch)
+
+
+def samples_of(values: F32, columns: I64) -> F32:
+    """Return a sorted sample of some columns of a non-empty batch (float32[n, k]), as float32[1 + c, m].
+
+    The first row holds the number of rows that each sampled row stands for.
+    """
+    n = len(values)
+    rows = _ALL_ROWS[:n] if n <= _SAMPLE_ROWS else (_PLACES * n).astype(np.int64)
+    samples = np.empty((1 + len(columns), len(rows)), np.float32)
+    write_samples(np.ascontiguousarray(values), rows, columns, samples)
+    if n > 1:
+        samples.sort(axis=1)
+    return samples
+
+
+def with_own_quantiles(known: F32, samples: F32) -> F32:
+    """Return running quantiles in which the columns without any have those of the samples."""
+    if known[1:, 0].all():
+        return known
+    is_new = (known[:, 0] <= 0) & (samples[:, 0] < MISSING)
+    if not is_new[1:].any():
+        return known
+    is_new[0] = True
+    own = np.zeros((np.count_nonzero(is_new), ROW_WIDTH), np.float32)
+    QuantileSketch().merge(own, np.zeros(len(own) * SKETCH_WIDTH, np.float32), samples[is_new])
+    known = known.copy()
+    known[is_new] = own
+    return known
