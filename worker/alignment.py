@@ -115,7 +115,8 @@ class Alignment:
             for ready in batches:
                 prepared = ready.prepared
                 if prepared.seen is not None and self.is_behind:
-                    seen = prepared.seen._replace(learned=np.full(prepared.batch.size, -1))
+                    nowhere = np.full(prepared.batch.size, -1)
+                    seen = prepared.seen._replace(learned=nowhere, is_late=True)
                     yield ready._replace(prepared=replace(prepared, seen=seen))
                 else:
                     yield ready

@@ -92,7 +92,8 @@ class EnrichingLearner(ForwardingLearner):
             if seen is not None and seen.batch.size:
                 needs_all = arrivals is not None
                 examples, event_ts_us = self._enrich(seen, updates, in_flight, needs_all=needs_all)
-                batch, enriched = _trained_part(batch, examples, seen.learned), examples.enriched()
+                batch = _trained_part(batch, examples, seen.learned)
+                enriched = seen.batch if seen.is_late else examples.enriched()
                 if prepared.updates is not None:
                     updates |= _new_items(prepared.updates, prepared.batch.names)
                     event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)

@@ -16,6 +16,7 @@ from trilith.api.errors import warn
 from trilith.base.errors import SpecError
 from trilith.job.definition import DATA_FOLDER
 from trilith.job.document import Document
+from trilith.job.events import LabelSection
 from trilith.job.intercept import intercept_for
 from trilith.job.job_file import checked_job, job_schema, without_ranges
 from trilith.job.problems import did_you_mean
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
 # The keys of a running job's services, which a Model does not have.
 _SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
-_LABEL_KEYS = ("positive_if", "loss")
+_LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
 DEFAULT_LABEL = "label"
 # The event time of a recommender without `time`.
 _IN_ORDER = {"records_per_s": 1}

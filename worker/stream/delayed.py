@@ -112,7 +112,8 @@ class DelayedReader(StreamReader):
         keys = None if slate_keys is None else self._keys_by_arrival
         super().__init__(source, event_time, slate_keys=keys, **options)
         self._delay, self._folder, self._keys_of = delay, folder, slate_keys
-        self._cut_at = _fresh_until
+        # Alignment relies on one batch per window, and keeps windows short itself.
+        self._cut_at = _fresh_until if self._windows is None else None
         self._ends: dict[str, list[int]] = {}
         self._open = 0
 

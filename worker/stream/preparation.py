@@ -49,6 +49,7 @@ class CountedExamples(NamedTuple):
     numbers: The values whose means are tracked (model.assemble), if any.
     views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
     stores: A mask of the rows whose attributes are stored, or None for those of `views`.
+    is_late: Whether the stored state may include later events, so that no example may use it.
     """
 
     batch: Batch
@@ -58,6 +59,7 @@ class CountedExamples(NamedTuple):
     numbers: F64 | None = None
     views: Bool | None = None
     stores: Bool | None = None
+    is_late: bool = False
 
     def learning(self, rows: I64) -> CountedExamples:
         """Return a copy that trains only on `rows`. All examples still update stateful features."""
@@ -78,6 +80,7 @@ class CountedExamples(NamedTuple):
             None if self.numbers is None else self.numbers[own],
             None if self.views is None else self.views[own],
             None if self.stores is None else self.stores[own],
+            self.is_late,
         )
 
 

@@ -1,0 +1,43 @@
+"""trilith.Model takes a label delay, as a job does."""
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+
+import trilith
+from tests.e2e.test_label_delay import clicks
+
+pytestmark = pytest.mark.system
+
+IDS = {"user_id": "categorical", "item_id": "categorical"}
+
+
+def model_of(**keys):
+    return trilith.Model("fm", label="click", time="ts", features=IDS, statistics="auto", **keys)
+
+
+def test_metrics_score_what_was_predicted_before_the_labels_arrived(tmp_path):
+    log = clicks()
+    log = log.set_column(4, "click", [log["item_id"].to_numpy() % 2])
+    assert model_of().fit(log).metrics["auc"] > 0.95
+    assert model_of(delay="30d").fit(log).metrics["auc"] == pytest.approx(0.5, abs=0.03)
+    model = model_of(known_at="known").fit(log)
+    assert 0.6 < model.metrics["auc"] < model_of().fit(log).metrics["auc"]
+    pq.write_table(log, tmp_path / "log.parquet")
+    assert model_of(known_at="known").fit(tmp_path / "log.parquet").metrics == model.metrics
+    # All labels have arrived by the end of fit().
+    rows = log.drop_columns(["known", "click"])
+    assert ((model.predict(rows) > 0.5) == log["click"].to_numpy()).all()
+
+
+def test_a_saved_model_goes_on_with_its_delay(tmp_path):
+    log = clicks()
+    model = model_of(known_at="known").fit(log.slice(0, 2_000))
+    model.save(tmp_path)
+    loaded = trilith.load(tmp_path)
+    for one in (model, loaded):
+        one.partial_fit(log.slice(2_000))
+        one.learn_one({"user_id": 1, "item_id": 2, "ts": log["ts"][-1].as_py()}, 1)
+    assert loaded.metrics["examples"] == len(log) + 1
+    assert loaded.metrics == model.metrics
+    assert np.array_equal(loaded.predict(log), model.predict(log))
