@@ -67,5 +67,5 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
         event_ts_us=0,
         rows=rows,
         state=state,
-        dense={name: np.zeros_like(value) for name, value in shard.pull_dense().items()},
+        dense={name: np.ones_like(value) for name, value in shard.pull_dense().items()},
     )

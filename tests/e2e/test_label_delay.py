@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from typer.testing import CliRunner
 
 from tests.conditions import until
 from tests.e2e.jobs import write_job
@@ -16,6 +17,7 @@ from tests.e2e.test_closed_loop import LOOP
 from tests.e2e.test_counted_loop import REMEMBERED, inputs_of
 from tests.more import more
 from trilith.base.clock import SystemClock
+from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.events_service.client import EventsClient
@@ -291,6 +293,29 @@ def test_lists_several_labels_and_sampled_negatives(tmp_path):
     heads = Replay(plan_of(tmp_path, log, label=None, labels=labels, model={"kind": "deepfm"}))
     assert heads.known_us == [(ts + 300) * US for ts in log["ts"].to_pylist()]
     assert np.isfinite(heads.served).all()
+
+
+@pytest.mark.parametrize("processes", [1, *more([2])])
+def test_compare_scores_each_model_as_train_does(tmp_path, processes):
+    expected = [
+        Replay(
+            plan_of(tmp_path, clicks(), statistics="auto", model={"kind": "fm", "dim": dim})
+        ).digest
+        for dim in (2, 4)
+    ]
+    words = [
+        "compare",
+        tmp_path / "job.yaml",
+        "--vary",
+        "model.dim=2,4",
+        "--all",
+        "--digest",
+        "--no-report",
+    ]
+    words += ["--processes", processes, "--json", tmp_path / "found.json"]
+    result = CliRunner().invoke(app, [*map(str, words)])
+    assert result.exit_code == 0, result.output
+    assert all(digest in (tmp_path / "found.json").read_text() for digest in expected)
 
 
 @pytest.mark.parametrize(

@@ -319,6 +319,21 @@ def test_a_saved_model_is_served_with_its_own_predictions(
     assert trilith.load(tmp_path).predict(rows) == pytest.approx(model.predict(rows), abs=1e-6)
 
 
+def test_a_replay_with_delayed_labels_ends_where_one_process_does(cluster, tmp_path):
+    label = {"column": "click", "delay": "2s"}
+    sections = {"label": label, "statistics": "auto", "train": IN_BATCHES}
+    job = small(tmp_path, ProcessCounts(shards=1, workers=1), **sections)
+    with LocalRun(
+        resolve(load_job(job.file), store=str(tmp_path / "here")), clock=SystemClock(), serve=False
+    ) as here:
+        expected, digest = here.run(), here.digest()
+    with on(cluster, job) as run:
+        run.follow(threading.Event(), lambda _: None)
+        outcome = run.finish(digest=True)
+    assert (outcome.digest, outcome.progress.log_loss) == (digest, expected.log_loss)
+    assert outcome.progress.examples == 10_000
+
+
 def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(
     cluster: Cluster, tmp_path: Path
 ) -> None:
