@@ -8,6 +8,7 @@ import sys
 
 from trilith.base.rpc.listening import allow_more_files
 from trilith.base.switching import SWITCH_INTERVAL_S
+from trilith.cli.backtest import backtest
 from trilith.cli.compare import compare
 from trilith.cli.demo import demo
 from trilith.cli.evaluate import evaluate
@@ -49,6 +50,7 @@ app.command()(train)
 app.command()(serve)
 app.command()(compare)
 app.command()(tune)
+app.command()(backtest)
 app.command()(join)
 app.command()(stop)
 app.command()(predict)

@@ -5,7 +5,7 @@ python=$1
 cd "$(dirname "$0")/.."
 # The Makefile installs PyTorch's CPU build first and by itself. Its GPU packages are left out here, and so is its version.
 pins=$(
-    printf '%s\n' uv setuptools pandas river scikit-learn |
+    printf '%s\n' uv setuptools lightgbm pandas river scikit-learn |
         "$python" -m uv pip compile --quiet --no-header --no-annotate --python "$python" \
             --extra dev --extra torch --no-emit-package torch pyproject.toml - |
         grep -Ev '^(nvidia-|cuda-|triton==)'

@@ -1,0 +1,163 @@
+"""The conclusions of a backtest: each method's difference from online training, and the answer."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+from trilith.base import formatting
+from trilith.base.units import format_duration
+from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart
+from trilith.tools.backtest.trees import MOST_EXAMPLES, BoostedTrees
+from trilith.tools.compare.findings import LEVEL
+from trilith.tools.compare.paired import (
+    auc_of,
+    calibration_of,
+    differences,
+    loss_difference,
+    mean_loss,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.tools.backtest.run import Backtest
+    from trilith.tools.compare.paired import Differences
+
+Answer = Literal["yes", "no", "unclear"]
+
+_IN_A_SENTENCE = {WarmStart.name: "a warm start", FromScratch.name: "retraining from scratch"}
+_OPTIMISTIC = (
+    "the job has no label delay, so online training and the statistics get each label at once, and the "
+    "results are optimistic; set label.delay or label.known_at"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MethodFinding:
+    """One method's metrics. `loss` is log loss, or mean squared error for numeric labels."""
+
+    name: str
+    loss: float
+    auc: float | None
+    calibration: float | None
+    against_online: Differences | None
+    cpu_s_per_period: float
+    loss_by_period: tuple[float | None, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class BacktestFindings:
+    """The result of a backtest, as `--json` writes it. `methods` has online training first.
+
+    answer: Whether to train online. verdict: The answer as a sentence. notes: Caveats on the result.
+    examples: The number of scored examples. periods_us: The start of each scored period.
+    level: The joint confidence level of one metric's intervals.
+    """
+
+    answer: Answer
+    verdict: str
+    notes: tuple[str, ...]
+    has_label_delay: bool
+    every_s: float
+    examples: int
+    periods_us: tuple[int, ...]
+    loss_name: str
+    level: float
+    methods: tuple[MethodFinding, ...]
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
+    """Compare each method with online training, and decide. `notes` are added to the result's own."""
+    online = result.methods[0]
+    level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)
+    methods = tuple(
+        MethodFinding(
+            name=one.name,
+            loss=mean_loss(one.blocks),
+            auc=auc_of(one.blocks),
+            calibration=calibration_of(one.blocks),
+            against_online=None
+            if one is online
+            else differences(one.blocks, online.blocks, level=level),
+            cpu_s_per_period=one.cpu_s,
+            loss_by_period=one.losses,
+        )
+        for one in result.methods
+    )
+    loss_name = "squared error" if online.blocks.histograms is None else "log loss"
+    answer, verdict = _verdict(result, loss_name, level)
+    if not result.has_delay:
+        verdict += " (optimistic: the job has no label delay)"
+    return BacktestFindings(
+        answer=answer,
+        verdict=f"{verdict}.",
+        notes=(*_notes(result), *notes),
+        has_label_delay=result.has_delay,
+        every_s=result.schedule.every_s,
+        examples=result.examples,
+        periods_us=tuple(period.begin_us for period in result.schedule.periods),
+        loss_name=loss_name,
+        level=LEVEL,
+        methods=methods,
+    )
+
+
+def _verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
+    """Compare online training with the best other model, if any model beats the base rate."""
+    [base] = (one for one in result.methods if one.name == BaseRate.name)
+    online, *others = (one for one in result.methods if one is not base)
+    rival = min(others, key=lambda one: mean_loss(one.blocks))
+    best = min(online, rival, key=lambda one: mean_loss(one.blocks))
+    gain = loss_difference(base.blocks, best.blocks, level=level)
+    gap = loss_difference(rival.blocks, online.blocks, level=level)
+    # AUC has no interval if all positives or all negatives are in one block of the log.
+    auc = differences(rival.blocks, online.blocks, level=level).auc
+    lacks_a_class = online.blocks.histograms is not None and (auc is None or auc.margin is None)
+    if gain is None or gap is None or gap.margin is None or lacks_a_class:
+        return (
+            "unclear",
+            "Unclear: too few examples of each label were scored to compare the methods",
+        )
+    if gain.value <= 0 or not gain.is_clear:
+        return "unclear", f"Unclear: no model has a significantly lower {loss} than the base rate"
+    name = f"{_IN_A_SENTENCE.get(rival.name, rival.name)} every {format_duration(result.schedule.every_s)}"
+    if not gap.is_clear:
+        return "unclear", (
+            f"Unclear: the {loss} of online training does not differ significantly from that of the "
+            f"best alternative, {name}"
+        )
+    higher = max(mean_loss(online.blocks), mean_loss(rival.blocks))
+    lower = f"{100 * abs(gap.value) / higher:.2f} % ± {100 * gap.margin / higher:.2f} % lower"
+    if gap.value > 0:
+        return (
+            "yes",
+            f"Yes, train online: its {loss} is {lower} than that of the best alternative, {name}",
+        )
+    return "no", f"No: the {loss} of {name} is {lower} than that of online training"
+
+
+def _notes(result: Backtest) -> list[str]:
+    schedule, notes = result.schedule, [] if result.has_delay else [_OPTIMISTIC]
+    if len(schedule.periods) < schedule.usable:
+        notes.append(
+            f"{len(schedule.periods)} of {schedule.usable:,} periods were scored; --max-periods sets the "
+            "limit"
+        )
+    if schedule.unordered:
+        notes.append(
+            f"{formatting.count(schedule.unordered, 'example')} came out of time order, which makes the "
+            "replay less realistic; source.order_by sorts the log"
+        )
+    if result.rejected:
+        notes.append(
+            f"left out {formatting.count(result.rejected, 'invalid record')}; `trilith train` lists the "
+            "reasons"
+        )
+    has_trees = any(one.name == BoostedTrees.name for one in result.methods)
+    if has_trees and len(schedule.periods[-1].known) > MOST_EXAMPLES:
+        notes.append(f"LightGBM trained on the latest {MOST_EXAMPLES:,} labels only")
+    return notes

@@ -1,0 +1,158 @@
+"""The methods that retrain once per period, on the examples of a replay."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Protocol
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.arrow import arrow_array
+from trilith.model.assemble import select
+from trilith.model.batch import Inputs
+from trilith.model.lookup import LookupBuilder
+from trilith.model.loss import loss_of
+from trilith.ps.client import RoutingClient
+from trilith.ps.shard import Shard
+from trilith.tools.backtest.replay import first_label
+from trilith.worker.batch_loop import BatchLoop, WorkerSettings
+from trilith.worker.heartbeat import Assignment
+from trilith.worker.stages import Stages
+from trilith.worker.stream.micro_batch import MicroBatch
+from trilith.worker.stream.preparation import Prepared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.arrays import F32, I64
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.tools.backtest.replay import ReplayedLog
+    from trilith.worker.batch_loop import Passes
+
+# The number of examples that are read from the log's files at once.
+ROWS_AT_ONCE = 8_192
+
+
+class Method(Protocol):
+    """A way to retrain periodically. Examples are given as row numbers of the log.
+
+    is_incremental: Whether retrain() only trains on the examples that are new since its last call.
+    """
+
+    name: str
+    is_incremental: bool
+
+    def retrain(self, known: I64) -> None:
+        """Train on the examples whose labels have arrived, given in the order of arrival."""
+        ...
+
+    def predict(self, rows: I64) -> F32:
+        """Return the predictions of the job's first label, float32[n]."""
+        ...
+
+
+class BaseRate:
+    """The mean of the known labels, which any useful model must beat."""
+
+    name = "base rate"
+    is_incremental = False
+
+    def __init__(self, log: ReplayedLog, *, of_numbers: bool) -> None:
+        self._log, self._of_numbers = log, of_numbers
+        self.mean = 0.0
+
+    def retrain(self, known: I64) -> None:
+        labels, weights = self._log.labels, self._log.weights
+        known = known[~np.isnan(labels[known])]
+        counts = np.ones(len(known)) if weights is None else weights[known].astype(np.float64)
+        # A rate starts from one label of 0.5, so that it is never 0 or 1.
+        prior = 0.0 if self._of_numbers else 1.0
+        self.mean = float((counts @ labels[known] + prior / 2) / (counts.sum() + prior or 1.0))
+
+    def predict(self, rows: I64) -> F32:
+        return np.full(len(rows), self.mean, np.float32)
+
+
+class WarmStart:
+    """The job's model, which continues with the labels that arrived since the last retraining."""
+
+    name = "warm start"
+    is_incremental = True
+
+    def __init__(
+        self, plan: Plan, log: ReplayedLog, clock: Clock, between_batches: Callable[[], None]
+    ) -> None:
+        self._plan, self._log, self._clock = plan, log, clock
+        self._between_batches = between_batches
+        self._model = plan.make_model()
+        self._lookups = LookupBuilder(plan.examples.features.layout.tables)
+        self._random = np.random.default_rng(plan.train.seed)
+        self._known = self._offset = 0
+        self._reset()
+
+    def retrain(self, known: I64) -> None:
+        # As in any batch job, the order is random. In time order, the model would fit the last minutes.
+        for _ in range(self._plan.train.passes):
+            self._train(self._random.permutation(known[self._known :]))
+        self._known = len(known)
+
+    def predict(self, rows: I64) -> F32:
+        batch = select(replace(self._log.examples, labels=None, weights=None, sampling=None), rows)
+        lookups = self._lookups.build(batch)
+        fids = {table: lookup.fids for table, lookup in lookups.items()}
+        pulled = self._client.begin_pull(fids, dense=True).result()
+        logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
+        return first_label(loss_of(self._model).predictions(logits))
+
+    def _reset(self) -> None:
+        """Start with new weights. The examples already have their statistics, so the learner adds none."""
+        plan = self._plan
+        self._client = RoutingClient([Shard(spec) for spec in plan.shards])
+        settings = WorkerSettings(plan.train.metrics, grain=plan.train.grain or "batch")
+        layout = plan.examples.features.layout
+        self._loop = BatchLoop(plan.make_model(), layout, _no_stream, settings, Stages(self._clock))
+        self._learner = self._loop.learner(self._client, Assignment(0, (), {}))
+        self._known = self._offset = 0
+
+    def _train(self, rows: I64) -> None:
+        for ready in self._loop.readied(self._batches(rows), self._learner):
+            self._learner.offer(ready)
+            self._learner.advance()
+            self._learner.collect()
+            self._between_batches()
+
+    def _batches(self, rows: I64) -> Iterator[Prepared]:
+        """Yield the examples as the next batches of a stream."""
+        size = self._plan.train.batch_size
+        for chunk in chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
+            batch = select(self._log.examples, chunk)
+            begin, self._offset = self._offset, self._offset + batch.size
+            places = np.arange(begin, self._offset)
+            columns = pa.RecordBatch.from_arrays([arrow_array(chunk)], ["row"])
+            records = MicroBatch(
+                begin, self._offset, ("log",), (begin,), None, places, columns, batch.event_ts_us
+            )
+            yield from Prepared(records, batch).split_every(size)
+
+
+class FromScratch(WarmStart):
+    """The job's model, which starts with new weights and trains on all known labels."""
+
+    name = "from scratch"
+    is_incremental = False
+
+    def retrain(self, known: I64) -> None:
+        self._reset()
+        super().retrain(known)
+
+
+def chunks(rows: I64, size: int = ROWS_AT_ONCE) -> Iterator[I64]:
+    """Yield consecutive parts of `rows` with at most `size` elements each."""
+    for begin in range(0, len(rows), size):
+        yield rows[begin : begin + size]
+
+
+def _no_stream(*_: object) -> Passes:
+    return iter(())

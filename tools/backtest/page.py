@@ -1,0 +1,106 @@
+"""The table and the HTML report of a backtest."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.base import formatting
+from trilith.base.units import format_duration
+from trilith.cluster.verdict import Verdict
+from trilith.tools.backtest.methods import BaseRate
+from trilith.tools.compare.page import signed
+from trilith.tools.report import DataTable, Level, LineChart, Page, Plot, Series, Tile, line_chart
+from trilith.tools.report.intervals import ConfidenceInterval, interval_chart
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.tools.backtest.findings import BacktestFindings, MethodFinding
+
+
+def backtest_title(job: str, found: BacktestFindings) -> str:
+    """Describe the job and the scored examples in one line."""
+    periods = formatting.count(len(found.periods_us), "period")
+    return f"{job}: {found.examples:,} examples in {periods} of {format_duration(found.every_s)}"
+
+
+def backtest_table(found: BacktestFindings) -> DataTable:
+    """Return the table of each method's metrics and CPU time."""
+    has_auc = found.methods[0].auc is not None
+    rows = []
+    for one in found.methods:
+        loss, auc = formatting.metric(one.loss), formatting.metric(one.auc)
+        if (apart := one.against_online) is not None:
+            loss, auc = f"{loss} {signed(apart.loss)}", f"{auc} {signed(apart.auc)}"
+        cpu = formatting.seconds(one.cpu_s_per_period)
+        rows.append((one.name, loss, *[auc] * has_auc, cpu))
+    return DataTable(
+        "Methods",
+        f"+ and -: difference from online training on the same examples. ±: {100 * found.level:.0f} % "
+        "confidence interval, joint for a column. CPU: time to train and predict. The first row also "
+        "includes the replay's work: statistics, which all models use, and delayed labels.",
+        ("method", found.loss_name, *["AUC"] * has_auc, "CPU/period"),
+        tuple(rows),
+    )
+
+
+def backtest_page(title: str, found: BacktestFindings) -> Page:
+    """Build the report page. `title` describes the job and the examples."""
+    best = min(found.methods, key=lambda one: one.loss)
+    models = [one for one in found.methods[1:] if one.name != BaseRate.name]
+    notes = tuple((note[0].upper() + note[1:] + ".",) for note in found.notes)
+    return Page(
+        title="Should we train online?",
+        subtitle=title,
+        verdict=Verdict({"yes": True, "no": False}.get(found.answer), found.verdict),
+        tiles=(
+            Tile(f"Lowest {found.loss_name}", best.name, formatting.metric(best.loss)),
+            Tile("Retraining period", format_duration(found.every_s)),
+            Tile("Scored examples", f"{found.examples:,}"),
+            Tile("Label delay", "replayed")
+            if found.has_label_delay
+            else Tile("Label delay", "none", "results are optimistic", good=False),
+        ),
+        plots=(_interval_plot(found, models), *_period_plots(found, models)),
+        metrics=(),
+        tables=(backtest_table(found), *[DataTable("Notes", "", (), notes)] * bool(notes)),
+    )
+
+
+def _interval_plot(found: BacktestFindings, models: Sequence[MethodFinding]) -> Plot:
+    rows = [
+        ConfidenceInterval(one.name, apart.value, apart.margin, color)
+        for color, one in enumerate(models)
+        if one.against_online is not None and (apart := one.against_online.loss) is not None
+    ]
+    label = f"{found.loss_name} above online training"
+    return Plot(
+        label.capitalize(),
+        "Online training is better than a method whose whole interval is right of the dashed line.",
+        interval_chart(rows, label, label),
+    )
+
+
+def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> list[Plot]:
+    """Plot each method against online training over time, unless there is only one period."""
+    if len(found.periods_us) < 2:
+        return []
+    xs, online = [begin_us / 1e6 for begin_us in found.periods_us], found.methods[0]
+    series = []
+    for color, one in enumerate(models):
+        pairs = zip(one.loss_by_period, online.loss_by_period, strict=True)
+        above = [None if own is None or its is None else own - its for own, its in pairs]
+        series.append(Series(one.name, xs, above, color))
+    label = f"{found.loss_name} above online training"
+    chart = LineChart(
+        f"{label} by period",
+        "start of the period (UTC)",
+        label,
+        tuple(series),
+        "{:+.4f}",
+        levels=(Level(0.0, online.name),),
+        x_is_time=True,
+    )
+    caption = "Below the dotted line, a method was better than online training."
+    legend = tuple((one.name, one.color) for one in series)
+    return [Plot("By period", caption, line_chart(chart), legend)]

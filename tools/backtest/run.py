@@ -1,0 +1,246 @@
+"""Run a backtest: replay the log online, then retrain and score the other methods period by period."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.clock import thread_cpu_s
+from trilith.cluster.errors import RunError
+from trilith.job import load_job
+from trilith.job.document import ErrorLocations
+from trilith.job.plan import with_options
+from trilith.job.planner import resolve
+from trilith.job.resolve_examples import has_clock
+from trilith.job.resolve_recommender import reject_recommender
+from trilith.model.loss import FakeNegativeCalibration, FakeNegativeWeighted
+from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, chunks
+from trilith.tools.backtest.replay import replay
+from trilith.tools.backtest.schedule import LEAST_LABELS, ScheduleError, schedule
+from trilith.tools.backtest.trees import BoostedTrees
+from trilith.tools.compare.blocks import BlockSums
+from trilith.tools.compare.comparison import training_only
+from trilith.tools.compare.configurations import comparable
+from trilith.tools.compare.paired import mean_loss
+
+if TYPE_CHECKING:
+    import threading
+    from collections.abc import Callable, Sequence
+    from typing import Any
+
+    from trilith.base.arrays import F32
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.tools.backtest.methods import Method
+    from trilith.tools.backtest.replay import ReplayedLog
+    from trilith.tools.backtest.schedule import RetrainingPeriod, Schedule
+    from trilith.tools.compare.blocks import Blocks
+
+ONLINE = "online"
+
+
+@dataclass(frozen=True, slots=True)
+class MethodScores:
+    """One method's sums over the scored examples, its mean loss in each period, and its CPU time per period."""
+
+    name: str
+    blocks: Blocks
+    losses: tuple[float | None, ...]
+    cpu_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Backtest:
+    """The scores of all methods on the same examples, with online training first.
+
+    schedule: The periods that were scored. examples: The number of examples in them.
+    has_delay: Whether the job declares when its labels arrive. rejected: The number of invalid records.
+    """
+
+    methods: tuple[MethodScores, ...]
+    schedule: Schedule
+    examples: int
+    has_delay: bool
+    rejected: int
+
+
+class _StoppedError(Exception):
+    """The backtest was asked to stop."""
+
+
+def backtest_plan(
+    job_file: Path, *, max_examples: int | None = None, keep_going: bool = False
+) -> tuple[Plan, list[str]]:
+    """Load a job without its store, and return it with notes on the settings that a backtest ignores.
+
+    Raises JobFileError if the job cannot be backtested, and SourceError if its data is missing.
+    """
+    job, notes = comparable(load_job(job_file))
+    settings, errors = job.settings, ErrorLocations(job.document)
+    reject_recommender(job, "a backtest", "run `trilith train`, which reports HR@k over time")
+    if not has_clock(job):
+        errors.reject(
+            ("event_time",),
+            "is missing; a backtest needs the time of each example: add event_time: {column: ...}",
+        )
+    if settings.base is not None:
+        errors.reject(
+            ("base",),
+            "the base model may have trained on the labels that a backtest scores; leave base out, or "
+            "backtest the base model's job",
+        )
+    source: Any = settings.source
+    if getattr(source, "follow", None):
+        source = source.model_copy(update={"follow": False})
+        job = replace(job, settings=settings.model_copy(update={"source": source}))
+    plan = with_options(resolve(job), max_examples=max_examples, keep_going=keep_going)
+    loss = plan.examples.label.loss
+    if loss.name in (FakeNegativeCalibration.name, FakeNegativeWeighted.name):
+        errors.reject(
+            ("labels" if loss.heads else "label",),
+            f"with the loss {loss.name}, the log has each positive as a negative too, so it cannot be "
+            "scored; backtest a log with one final label per example, and set label.known_at",
+        )
+    if plan.train.delay is not None and plan.train.max_examples is not None:
+        notes.append(
+            "if max_examples ends the log early, examples whose labels still wait are not scored"
+        )
+    if settings.join is not None:
+        notes.append(
+            "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
+            "instead of join"
+        )
+    if loss.heads:
+        notes.append(f"only the first label, {loss.heads[0]}, is scored")
+    return training_only(plan), notes
+
+
+def backtest(
+    plan: Plan,
+    clock: Clock,
+    stop: threading.Event,
+    show: Callable[[str], None],
+    *,
+    every_s: float | None,
+    max_periods: int,
+    lightgbm: Any = None,
+) -> Backtest | None:
+    """Score all methods. If `stop` is set, return the periods scored so far, or None if there are none.
+
+    show: Receives the progress after every batch. every_s, max_periods: See schedule().
+    lightgbm: The LightGBM module, or None to leave that method out.
+    Raises ScheduleError, and the errors of training.
+    """
+    step, of_numbers = "", plan.train.metrics.of_numbers
+
+    def between_batches() -> None:
+        if stop.is_set():
+            raise _StoppedError
+        show(step)
+
+    with TemporaryDirectory(prefix="trilith-backtest-") as folder:
+        log = replay(plan, Path(folder), clock, stop, show)
+        if stop.is_set():
+            return None
+        if log is None:
+            raise ScheduleError("the log has no valid examples; `trilith job validate` shows why")
+        planned = schedule(
+            log.examples.event_ts_us, log.known_us, log.behind_us, every_s, max_periods
+        )
+        # Compile the kernels first, so that no method is charged for that.
+        few, unused = (
+            planned.periods[0].known[:LEAST_LABELS],
+            WarmStart(plan, log, clock, lambda: None),
+        )
+        unused.retrain(few)
+        unused.predict(few)
+        methods: list[Method] = [
+            kind(plan, log, clock, between_batches) for kind in (WarmStart, FromScratch)
+        ]
+        if lightgbm is not None:
+            methods.append(BoostedTrees(lightgbm, plan, log, between_batches))
+        methods.append(BaseRate(log, of_numbers=of_numbers))
+        results: list[list[_PeriodResult]] = []
+        with suppress(_StoppedError):
+            for number, period in enumerate(planned.periods, start=1):
+                found = []
+                for method in methods:
+                    step = f"period {number} of {len(planned.periods)}: {method.name}"
+                    found.append(_run_period(method, period, between_batches))
+                results.append(found)
+        if not results:
+            return None
+        done = replace(planned, periods=planned.periods[: len(results)])
+        online = [log.online[period.scored] for period in done.periods]
+        scores = [_scores(ONLINE, online, log.cpu_s / done.total, log, done, of_numbers=of_numbers)]
+        for method, own in zip(methods, zip(*results, strict=True), strict=True):
+            # An incremental method also trains on the periods that are not scored.
+            trained = done.periods[-1].number if method.is_incremental else len(own)
+            cpu_s = sum(one.training_s / trained + one.predicting_s / len(own) for one in own)
+            predictions = [one.predictions for one in own]
+            scores.append(
+                _scores(method.name, predictions, cpu_s, log, done, of_numbers=of_numbers)
+            )
+        examples = sum(int(np.isfinite(log.labels[one.scored]).sum()) for one in done.periods)
+        if not len(scores[0].blocks):
+            raise ScheduleError(
+                "no example after the first period has a label and a weight above 0"
+            )
+        has_delay = plan.train.delay is not None
+        return Backtest(tuple(scores), done, examples, has_delay, log.rejected)
+
+
+@dataclass(frozen=True, slots=True)
+class _PeriodResult:
+    predictions: F32
+    training_s: float
+    predicting_s: float
+
+
+def _run_period(
+    method: Method, period: RetrainingPeriod, between_batches: Callable[[], None]
+) -> _PeriodResult:
+    began_s = thread_cpu_s()
+    method.retrain(period.known)
+    trained_s, predictions = thread_cpu_s(), []
+    for rows in chunks(period.scored):
+        predictions.append(method.predict(rows))
+        between_batches()
+    found = np.concatenate(predictions)
+    if not np.isfinite(found).all():
+        raise RunError(
+            f"the method {method.name} diverged, and predicts values that are not finite; lower the "
+            "job's learning rate, or scale its numeric features"
+        )
+    return _PeriodResult(found, trained_s - began_s, thread_cpu_s() - trained_s)
+
+
+def _scores(
+    name: str,
+    predictions: Sequence[F32],
+    cpu_s: float,
+    log: ReplayedLog,
+    done: Schedule,
+    *,
+    of_numbers: bool,
+) -> MethodScores:
+    """Sum a method's losses, given its predictions for each period."""
+
+    def new_sums() -> BlockSums:
+        return BlockSums(of_numbers=of_numbers, on_full=lambda _: None)
+
+    total, losses, place = new_sums(), [], 0
+    for period, predicted in zip(done.periods, predictions, strict=True):
+        rows, own = period.scored, new_sums()
+        weights = None if log.weights is None else log.weights[rows]
+        examples = predicted, log.labels[rows], log.examples.event_ts_us[rows], weights
+        total.add(place + np.arange(len(rows)), *examples)
+        own.add(np.zeros(len(rows), np.int64), *examples)
+        losses.append(mean_loss(blocks) if len(blocks := own.blocks()) else None)
+        place += len(rows)
+    return MethodScores(name, total.blocks(), tuple(losses), cpu_s)
