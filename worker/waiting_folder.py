@@ -45,6 +45,12 @@ class WaitingFolder:
                 weakref.finalize(self, shutil.rmtree, self._path, ignore_errors=True)
         return self._path / xxh3_64_hexdigest(name_in_source(partition).encode())
 
+    def close(self) -> None:
+        """Delete a temporary folder now, because a child process exits without running finalizers."""
+        if self.is_temporary and self._path is not None:
+            shutil.rmtree(self._path, ignore_errors=True)
+            self._path = None
+
     def ends(self, partition: str) -> list[int]:
         """Return the ascending offsets of a partition at which no label was waiting."""
         file = self.of(partition) / "ends"

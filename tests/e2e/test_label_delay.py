@@ -26,6 +26,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
+from trilith.job.resolve_delay import waiting_folder as waiting_folder_of
 from trilith.serving.client import PredictClient
 from trilith.worker import delayed_labels, served_values, waiting_folder
 from trilith.worker.stream import delayed
@@ -60,7 +61,7 @@ def plan_of(folder, log=None, **sections):
 class Replay:
     """A finished or stopped run, and its examples in the order of training."""
 
-    def __init__(self, plan, stop_after=None):
+    def __init__(self, plan, stop_after=None, before_close=list):
         self.offsets, self.known_us, self.served, self.inputs = [], [], [], []
         stop, lock = threading.Event(), threading.Lock()
 
@@ -76,6 +77,7 @@ class Replay:
         with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=observe) as run:
             self.progress = run.run(stop)
             self.digest, self.metrics = run.digest(), run.metrics
+            self.last = before_close()
 
     def by_record(self, values):
         return [values[at] for at in np.argsort(self.offsets, kind="stable")]
@@ -197,6 +199,18 @@ def test_labels_whose_served_values_are_lost_are_counted(tmp_path):
     assert rest.progress.quarantined == {delayed_labels.NOT_SERVED: 1_000 - len(first.offsets)}
 
 
+def test_served_values_stay_until_no_checkpoint_needs_them(tmp_path, monkeypatch):
+    for module in (waiting_folder, served_values, delayed_labels):
+        monkeypatch.setattr(module, "SEGMENT_RECORDS", 1_000)
+    plan = plan_of(tmp_path, clicks(), store={"url": "kept"})
+    Replay(plan)
+    folder, [name] = waiting_folder_of(plan), plan.source.partitions()
+    folder.keep({name: 3_000, f"{name}#labels": 999})
+    assert len([*folder.of(name).glob("*.*")]) == 2 * 3
+    folder.keep({name: 3_000, f"{name}#labels": 3_000})
+    assert [file.name for file in folder.of(name).iterdir()] == ["ends"]
+
+
 def test_waiting_on_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch):
     log = clicks(20_000, 20_000)
     expected = Replay(plan_of(tmp_path, log))
@@ -204,10 +218,11 @@ def test_waiting_on_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch
     for module in (waiting_folder, served_values, delayed_labels):
         monkeypatch.setattr(module, "SEGMENT_RECORDS", 1_000)
     plan = plan_of(tmp_path)
-    assert Replay(plan).served == expected.served
-    [partition] = plan.source.partitions()
-    left = [int(file.stem) for file in plan.train.waiting.of(partition).glob("*.done")]
-    assert min(left) >= 8
+    files = plan.train.waiting.of(*plan.source.partitions())
+    run = Replay(plan, before_close=lambda: [int(one.stem) for one in files.glob("*.done")])
+    assert run.served == expected.served
+    assert min(run.last) >= 8
+    assert not files.parent.exists()
 
 
 def test_several_workers_never_see_a_label_of_the_future(tmp_path):

@@ -236,6 +236,8 @@ class LocalRun:
             self.coordinator.abandon(0.0)
         self.coordinator.job.store.close()
         self.fleet.close()
+        if (waiting := self.coordinator.plan.train.waiting) is not None:
+            waiting.close()
         if self._loop is not None:
             self._loop.close()
 
