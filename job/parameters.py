@@ -164,7 +164,7 @@ class TableSection:
     )
     remembered_fids: int | None = key(
         "Number of not yet admitted IDs whose occurrences can be counted at once, at 32 bytes each. If "
-        "null, it is about a million.",
+        "null, the filter starts at 131,072 IDs and grows to about a million as it rejects more.",
         10_000_000,
         ge=1,
         le=1 << 30,

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.model.batch import Inputs
+    from trilith.model.batch import Batch, Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
@@ -154,7 +154,7 @@ class Normalised:
         return shapes
 
     def forward(self, inputs: Inputs) -> F32:
-        logits = self._logits(self.inner.forward(self._scored(inputs)), inputs.dense)
+        logits = self._batch_logits(self.inner.forward(self._scored(inputs)), inputs)
         self._pending.put(inputs, logits)
         if inputs.batch.labels is None:
             logits += self._shift
@@ -186,6 +186,14 @@ class Normalised:
             return inputs
         return replace(inputs, batch=replace(batch, dense=dense))
 
+    def _batch_logits(self, found: F32, inputs: Inputs) -> F32:
+        """Convert a batch's scores to logits in place, even if weighted negatives precede any base rate."""
+        logits, sampling = self._logits(found, inputs.dense), inputs.batch.sampling
+        is_weighted = sampling is not None and sampling.correction == "weight"
+        if is_weighted and self._initial_bias is None and inputs.dense[self.loss.variable][0] <= 0:
+            logits += _earlier_log_odds(inputs.batch)
+        return logits
+
     def _logits(self, found: F32, dense: Mapping[str, F32]) -> F32:
         """Convert the wrapped model's scores to logits in place."""
         if self._initial_bias is None:
@@ -213,6 +221,20 @@ class Normalised:
         return Gradients(found.rows, dense)
 
 
+def _earlier_log_odds(batch: Batch) -> F32:
+    """Return for each example the log odds of the labels before it in the batch, with a prior of one label of 0.5.
+
+    Per-example training starts from the same rates. A first batch that is predicted as one half would teach the
+    weights the base rate a second time, and its heavy negatives would shrink their steps too far to recover soon.
+    """
+    if batch.labels is None or batch.weights is None:
+        return np.zeros(batch.size, np.float32)
+    counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64) * batch.weights
+    positives, negatives = np.cumsum(counts, axis=1) - counts + 0.5
+    found: F32 = np.log(positives / negatives).astype(np.float32)
+    return found
+
+
 class NormalisedLayers(Normalised):
     """A wrapper that normalizes inputs and adds the base-rate logit, for a factorization machine with layers.
 
@@ -232,7 +254,7 @@ class NormalisedLayers(Normalised):
 
     def forward_layered(self, inputs: Inputs) -> Layered:
         found = self._layered.forward_layered(self._scored(inputs))
-        logits = self._logits(found.logits, inputs.dense)
+        logits = self._batch_logits(found.logits, inputs)
         self._pending.put(inputs, logits)
         return found._replace(logits=logits)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
@@ -23,7 +24,11 @@ _COMPARED_LINES = 1 << 14  # lines compared at a time: 1 MiB of each filter
 _HEADER_BYTES = 8  # a line starts with its period
 _MAX_POLICIES = 255  # numbered by a uint8; 0 is ADMIT_ALL
 _MAX_REMEMBERED_FIDS = 1 << 33  # limited by 32-bit line numbers
+# Without a configured size, the sketch grows from the first of these numbers of IDs to the second.
+_FIRST_REMEMBERED_FIDS = 1 << 17
 DEFAULT_REMEMBERED_FIDS = 1 << 20
+# A sketch grows only if it has rejected this many occurrences for each ID that it would then remember.
+_REJECTED_PER_FID = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +77,8 @@ class AdmissionFilter:
 
     slots: The policy for each slot number. Other slots admit every ID.
     remembered_fids: The number of distinct IDs that the sketch counts before older counts age out. Each takes
-        32 bytes, committed on first use, and the total is rounded up to a power of two.
+        32 bytes, committed on first use, and the total is rounded up to a power of two. With None, the sketch
+        starts small and grows with the rows that it saves; see grow().
     window_s: Occurrences expire after 0.5 to 1 times this much event time. None sets no time limit.
     """
 
@@ -81,10 +87,10 @@ class AdmissionFilter:
         slots: Mapping[int, Admission],
         *,
         seed: int = 0,
-        remembered_fids: int = DEFAULT_REMEMBERED_FIDS,
+        remembered_fids: int | None = None,
         window_s: int | None = None,
     ) -> None:
-        if not 1 <= remembered_fids <= _MAX_REMEMBERED_FIDS:
+        if remembered_fids is not None and not 1 <= remembered_fids <= _MAX_REMEMBERED_FIDS:
             raise SpecError(
                 f"remembered_fids is {remembered_fids!r}; set it between 1 and "
                 f"{_MAX_REMEMBERED_FIDS:,}"
@@ -97,16 +103,17 @@ class AdmissionFilter:
         self._slot_policy, self._policies = _policy_arrays(slots)
         thresholds = [p.occurrences for p in slots.values() if isinstance(p, AdmitAfter)]
         self._counts = any(n > 1 for n in thresholds)
-        lines = 1
-        while self._counts and lines * sketch.KEYS_PER_LINE < remembered_fids:
+        self._grows = self._counts and remembered_fids is None
+        lines, most = 1, remembered_fids or DEFAULT_REMEMBERED_FIDS
+        while self._counts and lines * sketch.KEYS_PER_LINE < most:
             lines *= 2
-        self._lines = lines
+        # Address space is reserved for the largest size, so that growth moves nothing.
+        self._most_lines = lines
         self._cells = _aligned_zeros(lines * sketch.LINE_BYTES)
         self._changed: U64 = np.zeros(-(-lines // _WORD_BITS), dtype=np.uint64)
         self._clock = np.zeros(sketch.CLOCK_WIDTH, dtype=np.int64)
         self._clock[sketch.PERIOD] = 1
-        self._clock[sketch.KEY_LIMIT] = lines * sketch.KEYS_PER_LINE
-        self._clock[sketch.LINE_MASK] = lines - 1
+        self._resize(_FIRST_REMEMBERED_FIDS // sketch.KEYS_PER_LINE if self._grows else lines)
         self._clock[sketch.WIDE] = any(n > sketch.NARROW_CEILING for n in thresholds)
         self._clock[sketch.SEED : sketch.SEED + 1].view(np.uint64)[0] = seed & (2**64 - 1)
 
@@ -125,8 +132,24 @@ class AdmissionFilter:
 
     @property
     def allocated_bytes(self) -> int:
-        """The size of the sketch, which is fixed at construction."""
-        return self._cells.nbytes
+        """The size of the part of the sketch that is in use."""
+        return self._lines * sketch.LINE_BYTES
+
+    def grow(self, rejected: int) -> None:
+        """Double a sketch without a configured size, if it is half full and has saved enough rows.
+
+        Called once per push. No count changes. rejected: The occurrences that the table has rejected so far.
+        """
+        if not self._grows:
+            return
+        lines, limit = self._lines, self._clock.item(sketch.KEY_LIMIT)
+        is_needed = 2 * self._clock.item(sketch.KEYS) >= limit
+        if is_needed and lines < self._most_lines and rejected >= _REJECTED_PER_FID * 2 * limit:
+            self._resize(2 * lines)
+            # One more bit of an ID's hash now chooses between two copies of its line.
+            self._lines_2d[lines:] = self._lines_2d[:lines]
+            self._clock[sketch.KEYS] *= 2
+            self.mark_all()
 
     def advance(self, now_s: int) -> None:
         """Advance the filter's event time. Called once per push; earlier times are ignored."""
@@ -176,17 +199,19 @@ class AdmissionFilter:
     def apply(self, delta: FilterDelta, *, replace: bool) -> None:
         """Copy another filter's counts and clock into this filter, without marking them as changed.
 
-        With `replace`, the delta is a full export and all other counts are cleared. A filter that counts
-        nothing ignores the delta. Raises SpecError if the configurations differ, and ShapeError or
+        With `replace`, the delta is a full export and all other counts are cleared. A filter without a
+        configured size takes the size of the delta. A filter that counts nothing ignores the delta.
+        Raises SpecError if the configurations differ, and ShapeError or
         CorruptBlockError if the delta is malformed. The filter is unchanged after an error.
         """
         self.check(delta)
         if not self._counts:
             return
-        if replace:
+        if replace or delta.total_lines != self._lines:
             # Clear only the lines in use, to avoid committing untouched memory pages.
             self._lines_2d[np.flatnonzero(self._periods)] = 0
             self._changed[:] = 0
+            self._resize(delta.total_lines)
         self._lines_2d[delta.lines] = delta.cells
         self._clock[list(_SAVED)] = (
             delta.period,
@@ -204,6 +229,7 @@ class AdmissionFilter:
         self.check(delta)
         if not self._counts:
             return
+        self._check_size(delta, self._lines)
         clock = self._clock
         period = max(int(clock[sketch.PERIOD]), delta.period)
         in_use = np.flatnonzero(self._periods)
@@ -289,22 +315,34 @@ class AdmissionFilter:
             )
         if not self._counts:
             return
+        is_possible = delta.total_lines.bit_count() == 1 and delta.total_lines <= self._most_lines
+        self._check_size(delta, delta.total_lines if self._grows and is_possible else self._lines)
+
+    def _check_size(self, delta: FilterDelta, lines: int) -> None:
         wide = bool(self._clock[sketch.WIDE])
-        if (delta.wide, delta.total_lines) != (wide, self._lines):
+        if (delta.wide, delta.total_lines) != (wide, lines):
             raise SpecError(
                 f"the saved admission filter has {delta.total_lines} lines of {_cell_name(delta.wide)} "
-                f"cells, but this table is configured for {self._lines} lines of {_cell_name(wide)} "
+                f"cells, but this table is configured for {lines} lines of {_cell_name(wide)} "
                 "cells; keep remembered_fids and occurrences unchanged, or restore without the filter"
             )
 
+    def _resize(self, lines: int) -> None:
+        self._clock[sketch.KEY_LIMIT] = lines * sketch.KEYS_PER_LINE
+        self._clock[sketch.LINE_MASK] = lines - 1
+
+    @property
+    def _lines(self) -> int:
+        return int(self._clock.item(sketch.LINE_MASK)) + 1
+
     @property
     def _lines_2d(self) -> U8:
-        return self._cells.reshape(self._lines, sketch.LINE_BYTES)
+        return self._cells.reshape(-1, sketch.LINE_BYTES)[: self._lines]
 
     @property
     def _periods(self) -> I64:
         """A view of the time period in which each 64-byte line of the count sketch was last written."""
-        return self._cells.view(np.int64)[:: sketch.LINE_BYTES // _HEADER_BYTES]
+        return self._lines_2d.view(np.int64)[:, 0]
 
     def _changed_lines(self) -> I64:
         words = np.flatnonzero(self._changed)
@@ -331,6 +369,18 @@ class AdmissionFilter:
 
 
 _SAVED = (sketch.PERIOD, sketch.KEYS, sketch.PERIOD_START_S, sketch.NOW_S)
+
+
+def enlarged(export: FilterDelta, lines: int) -> FilterDelta:
+    """Return the export that a filter would have after growing to `lines`, a multiple of its size."""
+    begins = np.arange(0, lines, export.total_lines, dtype=np.uint32)
+    return dataclasses.replace(
+        export,
+        total_lines=lines,
+        keys=export.keys * len(begins),
+        lines=(begins[:, None] + export.lines).reshape(-1),
+        cells=np.tile(export.cells, (len(begins), 1)),
+    )
 
 
 def _this_and_last(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
-from trilith.ps.admission import AdmissionFilter, AdmitAfter
+from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarged
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
 from trilith.ps.block.header import fold
 from trilith.ps.kernels import merge
@@ -259,16 +259,17 @@ def combined_header(
 
 
 def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
-    first = filters[0]
     if len(filters) == 1:
-        return first
+        return filters[0]
+    lines = max(one.total_lines for one in filters)
+    first, *others = (one if one.total_lines == lines else enlarged(one, lines) for one in filters)
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
     merged = AdmissionFilter(
         {0: AdmitAfter(occurrences)}, remembered_fids=first.total_lines * KEYS_PER_LINE
     )
     merged.apply(first, replace=True)
-    for other in filters[1:]:
+    for other in others:
         merged.merge(other)
     export = merged.export()
     return first if export is None else export

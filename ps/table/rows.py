@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.ps.kernels import delta, expire, index, layout
+from trilith.ps.kernels import delta, expire, index, layout, sketch
 from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays
 from trilith.ps.table.memory import commit
 from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
@@ -87,7 +87,9 @@ class TableRows:
 
     def restore(self, image: RowsImage) -> None:
         """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
-        self.arrays.counters[:] = image.counters
+        # The counters and the filter's clock determine the sizes of the parts.
+        *_, clock, _ = image.parts
+        self.arrays.counters[:], self.policies.admit_clock[:] = image.counters, clock
         for part, saved in zip(self._parts(), image.parts, strict=True):
             part[:] = saved
         self.room_for_removals(0)[: image.removed.size] = image.removed
@@ -95,12 +97,13 @@ class TableRows:
 
     def _parts(self) -> list[npt.NDArray[Any]]:
         arrays, counters = self.arrays, self.arrays.counters
+        lines = self.policies.admit_clock[sketch.LINE_MASK] + 1
         return [
             arrays.meta[: self.used * self.layout.stride],
             arrays.rows[: counters[index.N_LINES] * index.ROWS_PER_LINE],
             arrays.rows[counters[index.STASH_AT] :][: counters[index.STASHED]],
             arrays.touched[: -(-self.used // 64)],
-            self.policies.admit_cells,
+            self.policies.admit_cells[: lines * sketch.LINE_BYTES],
             self.policies.admit_clock,
             self.policies.admit_changed,
         ]

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import SpecError
-from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS, AdmitAll
+from trilith.ps.admission import AdmitAll
 from trilith.ps.initializers import Initializer
 from trilith.ps.merge_rules import MergeRule
 
@@ -69,7 +69,7 @@ class TableSpec:
     slots: tuple[SlotPolicy, ...] = ()
     capacity_rows: int | None = None
     on_full: Literal["error", "evict"] = "error"
-    remembered_fids: int = DEFAULT_REMEMBERED_FIDS
+    remembered_fids: int | None = None
     admission_window_s: int | None = None
     served_as: ServedAs = "float32"
     serves_evidence: bool = False

@@ -63,6 +63,7 @@ class ExampleStepper:
             table.advance_clock(now_s)
             table.admission.advance(table.clock_s)
             self._now_s, arguments[_AT["now_s"]] = now_s, table.clock_s
+        table.grow_filter()
         if rows.spec.on_full == "error":
             make_room(rows, self._fids)
         if self._removals:

@@ -266,7 +266,12 @@ class Table:
         self._rows.advance_clock(now_s)
         clock_s = self._rows.clock_s
         self.admission.advance(clock_s)
+        self.grow_filter()
         return clock_s
+
+    def grow_filter(self) -> None:
+        """Let the admission filter grow with the occurrences that it has rejected. Call this before a push."""
+        self.admission.grow(self._rows.arrays.counters.item(index.REJECTED))
 
     def expire(self, *, now_s: int, budget_rows: int) -> int:
         """Scan up to budget_rows rows, free those that have expired by now_s, and return their number.
