@@ -38,7 +38,7 @@ CLAIMS = {
     "negatives": "negative downsampling (McMahan et al., 4.6)",
     "confidence": "accuracy of uncertainty estimates (McMahan et al., 6)",
     "freshness": "quality by model age in days (He et al., figure 2)",
-    "spectrum": "daily retraining versus online training and base models",
+    "spectrum": "daily updates versus online training and base models",
     "workers": "model quality with 1 to 32 workers",
     "forgetting": "how much forgetting replay prevents",
     "bandit": "regret of exploration policies",

@@ -1,7 +1,8 @@
-"""Measure the benefit and cost of model freshness, from daily retraining to online training.
+"""Measure the benefit and cost of model freshness, from daily updates to online training.
 
 Every variant trains the same factorization machine on the same events. Each event is first predicted with the weights that
-replicas would have, which are synced between once a day and every ten minutes.
+replicas would have, which are synced between once a day and every ten minutes. `trilith backtest` measures
+retraining from scratch.
 
 Both streams cover nine days. Globo has news clicks, each paired with a recently read article (TRILITH_DATA). In the synthetic
 stream, items live for one day, and their appeal drifts over two days.
@@ -32,13 +33,13 @@ NAMES = ("Globo", "synthetic")
 # Records that are handed over at once, where each is learned from alone; and of a mini-batch.
 STEP, BATCH = 4_096, 256
 
-Kind = Literal["anew", "goes on", "tiers", "tiers afresh", "batches"]
+Kind = Literal["goes on", "tiers", "tiers afresh", "batches"]
 
 
 class Way(NamedTuple):
     """sync_s: how old the weights may be that predict, in event time.
 
-    kind: anew: a new model every day, from all that came before. goes on: one model, example by example. batches: the same, by
+    kind: goes on: one model, example by example. batches: the same, by
     mini-batches. tiers: that of the last midnight, frozen, with a logistic regression over it that learns online by FTRL; afresh: which
     begins anew over each.
     """
@@ -49,7 +50,6 @@ class Way(NamedTuple):
 
 
 WAYS = (
-    Way("retrained daily from scratch", DAY_S, "anew"),
     Way("online, synced daily", DAY_S),
     Way("… hourly", 3_600),
     Way("… every 10 minutes", 600),
@@ -61,7 +61,7 @@ WAYS = (
 
 
 # The place of the one that others are compared with.
-DAILY = 1
+DAILY = 0
 
 
 class MidnightBase:
@@ -97,8 +97,6 @@ class Learner:
     def advance(self, to: int, *, is_midnight: bool) -> None:
         """Learn all records before this one."""
         began_s = time.process_time()
-        if self._way.kind == "anew":
-            self._model, self._learned = self._new(), 0
         step = BATCH if self._way.kind == "batches" else STEP
         _learn(self._model, self._shown.slice(self._learned, to - self._learned), step)
         self._learned = to
