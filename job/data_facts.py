@@ -189,6 +189,9 @@ class _SampleTotals:
                 self._retimed += retimed
             if len(raw.event_ts_us):
                 self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
+            if (delay := self._plan.train.delay) is not None:
+                _, reasons = delay.arrivals(raw.columns, raw.event_ts_us)
+                raw = raw.reject(reasons, delay.values(raw.columns, reasons))
             examples = raw if explode is None else exploded(raw, explode)
             self._columns.add(examples)
             self._ids.add(examples.columns)

@@ -80,8 +80,8 @@ class LabelSection(PydanticSection):
         default=None,
     )
     known_at: Text | None = key(
-        "Column with the time at which each label became known, in the format of `event_time`. Records "
-        "without a value use `delay`.",
+        "Column with the time at which each label became known, in the format of `event_time`. With "
+        "`delay`, the later of the two applies, and the column may be empty.",
         "labeled_at",
         default=None,
     )

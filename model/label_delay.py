@@ -8,21 +8,28 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.rows import InputRows
+from trilith.model.values import shown
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     import pyarrow as pa
 
     from trilith.base.arrays import I64
     from trilith.model.event_time import EventTimeSpec
 
-_MISSING = "label.known_at is missing; set label.delay for records without that time"
+_MISSING = "label.known_at is missing"
 _UNREADABLE = "label.known_at is not a time in the format of event_time"
-_TOO_EARLY = "label.known_at is before the event time; give both columns the same unit"
+_TOO_EARLY = "label.known_at is before the event time"
 
 
 @dataclass(frozen=True, slots=True)
 class LabelDelay:
-    """The column with each label's arrival time, a fixed delay for records without one, or both."""
+    """The column with each label's arrival time, a fixed delay, or both.
+
+    With both, every label waits at least for the delay, as it does for the joiner's window. Positives that were
+    trained on sooner than the negatives of their time would bias the model.
+    """
 
     delay_us: int | None = None
     known_at: EventTimeSpec | None = None
@@ -42,6 +49,9 @@ class LabelDelay:
         for row, rejection in rows.rejections.items():
             reasons[row] = _MISSING if rejection.is_missing else _UNREADABLE
             if rejection.is_missing and self.delay_us is not None:
-                known_us[row] = after_delay[row]
                 del reasons[row]
-        return known_us, reasons
+        return np.maximum(known_us, after_delay), reasons
+
+    def values(self, columns: pa.RecordBatch, rows: Iterable[int]) -> dict[int, str]:
+        """Return the arrival times of rejected rows, formatted for display."""
+        return {row: shown(columns[self.columns[0]][row]) for row in rows}

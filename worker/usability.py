@@ -22,6 +22,10 @@ _MAX_VALUE_CHARS = 80
 
 # Patterns of quarantine reasons, each with advice for the user. The first match applies.
 _ADVICE: Sequence[tuple[str, str]] = (
+    (
+        r"^label\.known_at",
+        "check label.known_at, which must be in the format of event_time; if only positives have that time, also set label.delay",
+    ),
     ("^check", "adjust guard.columns if these values are valid"),
     (
         "too far ahead",

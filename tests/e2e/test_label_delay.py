@@ -262,10 +262,21 @@ def test_bad_records_and_duplicates_are_counted_once(tmp_path):
     assert (run.progress.examples, run.progress.repeated, run.progress.passed_over) == (393, 2, 0)
     bad = [json.loads(line) for line in (tmp_path / "bad.txt").read_text().splitlines()]
     assert [one["offset"] for one in bad] == [10, 20, 30, 40, 50]
-    assert "set label.delay" in bad[0]["reason"]
+    assert bad[0]["reason"] == "label.known_at is missing"
     assert "@trilith" not in str(bad)
     both = Replay(plan_of(tmp_path, source=source, label={**KNOWN_AT, "delay": "1m"}))
-    assert both.known_us[both.offsets.index(10)] == (rows[10]["ts"] + 60) * US
+    for at, known_us in zip(both.offsets, both.known_us, strict=True):
+        assert known_us == max(rows[at]["ts"] + 60, rows[at]["known"] or 0) * US
+    assert 10 in both.offsets
+
+
+def test_validate_says_that_only_positives_have_a_label_time(tmp_path):
+    log = clicks(400)
+    known = pa.array(log["known"].to_numpy(), mask=log["click"].to_numpy() == 0)
+    plan_of(tmp_path, log.set_column(3, "known", known))
+    result = CliRunner().invoke(app, ["job", "validate", str(tmp_path / "job.yaml")])
+    assert result.exit_code != 0
+    assert "also set label.delay" in " ".join(result.output.split())
 
 
 def test_one_wrong_event_time_releases_no_label(tmp_path):

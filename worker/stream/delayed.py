@@ -29,7 +29,6 @@ from trilith.ingest.stream.event_times import BEFORE_ALL, TimedChunk
 from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replaced
 from trilith.ingest.stream.hashing import mixed
 from trilith.model.slates import is_in_slate
-from trilith.model.values import shown
 from trilith.ps.stream import Span, oldest
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.slates import cuts_of
@@ -191,9 +190,9 @@ class DelayedReader(StreamReader):
             # A label follows its own record, even in an unordered log.
             known_us = np.maximum(known_us, np.maximum(clock, shown_us) + 1)
             if reasons:
-                column, good = chunk.columns[self._delay.columns[0]], np.ones(len(clock), np.bool_)
+                good = np.ones(len(clock), np.bool_)
                 good[list(reasons)] = False
-                chunk = reject_rows(chunk, reasons, {row: shown(column[row]) for row in reasons})
+                chunk = reject_rows(chunk, reasons, self._delay.values(chunk.columns, reasons))
                 timed = TimedChunk(chunk, timed.event_ts_us[good], timed.keys)
                 known_us, shown_us = known_us[good], shown_us[good]
             yield timed, known_us, shown_us
