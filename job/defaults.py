@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 
 from trilith.job.resolve_examples import heads_of
 from trilith.job.resolve_negatives import sampling_of
+from trilith.model.features.statistic import Statistic
 from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
 from trilith.model.models.linear import LINEAR
 from trilith.model.models.recommender import RecommenderModel
 from trilith.model.normalised import normalised
+from trilith.model.stacking import MOST_STATISTICS, STACKING, Stacking, stacked
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
 
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
     from trilith.job.plan import TrainedModel
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.statistics import Statistics
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.model.models.options import ModelOptions
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
 
 # Model kinds that support per-example updates.
 BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
+# Model kinds whose linear weights a stacked regression can take over.
+_STACKED = (*BY_EXAMPLE, "dcn")
 # Examples per push with per-example updates, and examples per mini-batch step otherwise.
 _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
@@ -87,10 +92,27 @@ class Defaults:
         label = self.job.settings.label
         return LOGISTIC if label is None else LOSSES[label.loss]
 
-    def model_maker(self, layout: FeatureLayout) -> Callable[[], Model]:
+    def stacks(self, statistics: int, *, has_slates: bool) -> bool:
+        """Return whether a stacked regression learns the weights of this many statistics (ADR 0097)."""
+        is_supported = self._model.kind in _STACKED and self.job.settings.base is None
+        if not is_supported or self.loss.heads or self.loss.name != LOGISTIC.name:
+            return False
+        stored = None if self.learned is None else self.learned.description
+        if stored is not None and STACKING in stored.dense:
+            return True
+        if stored is not None and any(one.kind == Statistic.kind for one in stored.features or ()):
+            return False
+        return not has_slates and statistics <= MOST_STATISTICS
+
+    def model_maker(
+        self, layout: FeatureLayout, statistics: Statistics | None = None
+    ) -> Callable[[], Model]:
         """Return a picklable factory for the job's model. Predictive models get input normalization."""
         if not self._model.predicts:
             return partial(self._model.build, layout, self.loss.heads)
+        if statistics and self.stacks(layout.counted, has_slates=statistics.depend_on_slate):
+            stacking = Stacking(layout, statistics, self._model.has_layers, self._shift)
+            return partial(stacked, self.model_maker(stacking.inner_layout), stacking)
         return partial(_normalised, self._model, layout, self.initial_bias, self.loss, self._shift)
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:

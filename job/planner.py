@@ -204,11 +204,12 @@ def _model_plan(
         errors,
         learned,
         look,
+        None if bases is None else bases.snapshots()[0].manifest.description,
     )
     features = with_enrichers(job, features, errors)
     defaults = Defaults(job, learned)
     with errors.located_at("model"):
-        make_model = defaults.model_maker(with_item_attributes(features))
+        make_model = defaults.model_maker(with_item_attributes(features), features.statistics)
     if bases is not None:
         if job.settings.model.pools and features.layout.has_derived:
             errors.reject(

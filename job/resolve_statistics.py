@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import REQUEST
+from trilith.job.defaults import Defaults
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_examples import has_clock, heads_of
 from trilith.job.slate_roles import SlateRoles, roles_of, stored_roles
@@ -16,6 +17,7 @@ from trilith.model.features.statistics import (
     StatisticsSection,
 )
 from trilith.model.slates import DRAWN_SLATE
+from trilith.model.stacking import MOST_STATISTICS, STACKING
 from trilith.ps.kernels.counters import TICK_S
 
 if TYPE_CHECKING:
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.features.statistic import Context, Measure
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
+    from trilith.ps.store.description import ModelDescription
     from trilith.worker.metrics.spec import MetricsSpec
 
 _PATH = ("statistics",)
@@ -60,8 +63,12 @@ def with_statistics(
     errors: ErrorLocations,
     learned: TrainedModel | None,
     first_records: FirstRecords,
+    base: ModelDescription | None,
 ) -> FeatureSpec:
-    """Add the job's real-time count features, if any. `slate` is the slate ID column. Raises JobFileError."""
+    """Add the job's real-time count features, if any. Raises JobFileError.
+
+    slate: The slate ID column. base: The base model, whose statistics the job must provide.
+    """
     given = job.settings.statistics
     if given is None:
         return features
@@ -93,7 +100,9 @@ def with_statistics(
         known = {name: one for name, one in known.items() if name not in features.held}
         stored = None if learned is None else stored_roles(learned, known)
         roles = stored or roles_of(job, features, list(known.values()), slate, first_records)
-        counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
+        counted, inputs = _listed(roles.items, labels, windows_s, has_slates=False)
+        if has_slates or not _takes_all(job, learned, base, inputs):
+            counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
     inputs = tuple(
         one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
     )
@@ -104,6 +113,23 @@ def with_statistics(
     with errors.located_at(*_PATH):
         _ = statistics.rule
         return replace(features, features=(*features.features, *inputs), enrichers=(statistics,))
+
+
+def _takes_all(
+    job: LoadedJob,
+    learned: TrainedModel | None,
+    base: ModelDescription | None,
+    inputs: Sequence[Statistic],
+) -> bool:
+    """Return whether `statistics: auto` gives a job without slates all of `inputs`, instead of a few."""
+    if base is not None:
+        is_full = any(
+            one.kind == Statistic.kind and one.name.endswith(" age") for one in base.features or ()
+        )
+        return STACKING in base.dense and is_full
+    # Without a stacked regression they add more noise than signal, and they would slow a small model down.
+    is_stacked = Defaults(job, learned).stacks(len(inputs), has_slates=False)
+    return is_stacked and job.settings.model.has_layers and len(inputs) <= MOST_STATISTICS
 
 
 def _means(

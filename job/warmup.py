@@ -22,9 +22,11 @@ from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.recommender import Recommending
 from trilith.model.retrieval_logs import retrieval_logs
+from trilith.model.stacking import stacking_of
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.client import RoutingClient
+from trilith.ps.optimizers.stacking import warm_up_stacking
 from trilith.ps.shard import Shard
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.store.block_file import write_block
@@ -93,6 +95,8 @@ def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     learner = EnrichingLearner(learner, client, layout, features.enrichers)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
+    if stacking_of(model) is not None and (is_alone or duty == "shard"):
+        warm_up_stacking()
     if plan.train.metrics.frozen_s is not None and is_alone:
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
         frozen.begin(shards)

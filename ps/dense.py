@@ -15,7 +15,7 @@ from trilith.ps.dense_slices import slice_of
 from trilith.ps.gradients import check_gradient
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
-from trilith.ps.optimizers import QuantileSketch, RunningMean
+from trilith.ps.optimizers import RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.table.arrays import for_kernel
 
@@ -190,7 +190,7 @@ class DenseStore:
         for name, grad in grads.items():
             spec = self._known(name).spec
             shape = spec.shape
-            if isinstance(spec.optimizer, QuantileSketch):
+            if isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.check(name, shape, grad)
             elif grad.shape != shape or grad.dtype != np.float32:
                 raise ShapeError(
@@ -211,7 +211,7 @@ class DenseStore:
             spec = variable.spec
             variable.moved = True
             given = for_kernel(np.ascontiguousarray(grad))
-            if isinstance(spec.optimizer, QuantileSketch):
+            if isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.merge(variable.weights, variable.state, given)
                 continue
             flat = given.reshape(-1)

@@ -12,11 +12,12 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
-from trilith.model.loss import loss_of
+from trilith.model.loss import loss_of, sigmoid
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import QUANTILES, Normaliser, initial_logit_of
 from trilith.model.platt import SCALING, log_odds, scaling_of
+from trilith.model.stacking import STACKING, stacking_of
 from trilith.model.tiers import TieredModel
 from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import ExamplePush, RowGradients
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.flatten import Flat
     from trilith.model.model import Model
-    from trilith.model.platt import PlattScaling
     from trilith.ps.client import RoutingClient
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation
@@ -72,7 +72,7 @@ class ExampleLearner(SynchronousLearner):
         self._compensation = compensation
         self._loss = loss_of(model)
         self._initial_logit = np.float32(initial_logit_of(model))
-        self._scaling = scaling_of(model)
+        self._scaling, self._stacking = scaling_of(model), stacking_of(model)
         tables = list(layout.tables)
         if len(tables) != 1:
             raise WorkerError(
@@ -86,7 +86,7 @@ class ExampleLearner(SynchronousLearner):
             )
         self._table = tables[0]
         self._fields = layout.fields
-        self._normaliser = Normaliser(layout)
+        self._normaliser = Normaliser(self._stacking.inner_layout if self._stacking else layout)
         # If each field has one fid and its own slot, no example can contain a fid twice.
         self._distinct = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
@@ -107,16 +107,14 @@ class ExampleLearner(SynchronousLearner):
             event_ts_us = max(examples.event_ts_us, state.event_ts_us)
             updates = {**examples.state, **state.updates}
             examples = replace(examples, state=updates, event_ts_us=event_ts_us)
-        scaling, batch, known = self._scaling, ready.prepared.batch, None
-        if scaling is not None and batch.size:
-            known = self._shard.pull_dense()[SCALING]
-            observed = partial(_observed, scaling, batch, known)
+        batch = ready.prepared.batch
+        final: list[F32] = []
+        if (self._scaling or self._stacking) and batch.size:
+            observed = partial(self._observed, batch, examples, self._shard.pull_dense(), final)
             examples = replace(examples, observed=observed)
         try:
             learned = self._shard.learn_examples(examples)
-            if scaling is not None and learned is not None and known is not None:
-                learned = scaling.scaled(batch, log_odds(learned), known)
-            return BatchResult(learned, gradients=examples.statistics)
+            return BatchResult(final[0] if final else learned, gradients=examples.statistics)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
             step = empty_step(batch).without_gradients(reason)
@@ -125,18 +123,33 @@ class ExampleLearner(SynchronousLearner):
         finally:
             self._stages.add("compute", clock.monotonic_s() - began_s)
 
-    def _push_of(self, ready: Ready) -> ExamplePush:
-        batch = ready.prepared.batch
-        quantiles = self._normaliser.gradient(batch.dense)
-        dense = self._shard.pull_dense() if quantiles else {}
-        return self._normalised(ready, dense, quantiles)
+    def _observed(
+        self,
+        batch: Batch,
+        examples: ExamplePush,
+        dense: Mapping[str, F32],
+        final: list[F32],
+        probabilities: F32,
+    ) -> Mapping[str, F32]:
+        """Return the updates of stacking and calibration, and append their predictions to `final`."""
+        logits, updates = log_odds(probabilities), {}
+        if self._stacking is not None:
+            if STACKING not in examples.statistics:
+                updates = self._stacking.observed(batch, logits)
+            logits = self._stacking.corrected(batch.dense, logits, dense[STACKING])
+        if self._scaling is None:
+            final.append(sigmoid(logits))
+            return updates
+        final.append(self._scaling.scaled(batch, logits, dense[SCALING]))
+        return {**updates, SCALING: self._scaling.observed(batch, logits, dense[SCALING])}
 
-    def _normalised(
-        self, ready: Ready, dense: Mapping[str, F32], quantiles: Mapping[str, F32]
-    ) -> ExamplePush:
-        inputs = self._normaliser.scores(
-            ready.prepared.batch.dense, dense.get(QUANTILES), quantiles
-        )
+    def _push_of(self, ready: Ready) -> ExamplePush:
+        numbers = ready.prepared.batch.dense
+        if self._stacking is not None:
+            numbers = numbers.take(self._stacking.kept, axis=1)
+        quantiles = self._normaliser.gradient(numbers)
+        known = self._shard.pull_dense()[QUANTILES] if quantiles else None
+        inputs = self._normaliser.scores(numbers, known, quantiles)
         return replace(self._flat(ready), inputs=inputs, statistics=quantiles)
 
     def _flat(self, ready: Ready) -> ExamplePush:
@@ -177,14 +190,13 @@ class TieredLearner(ExampleLearner):
 
     def _push_of(self, ready: Ready) -> ExamplePush:
         batch, dense = ready.prepared.batch, self._shard.pull_dense()
-        quantiles = self._normaliser.gradient(batch.dense)
-        examples = self._normalised(ready, dense, quantiles)
+        examples = super()._push_of(ready)
         if not batch.size:
             return examples
         return replace(
             examples,
             logits=self._initial_logit + self._model.base_logits(batch, dense),
-            statistics={**quantiles, **self._model.successor(dense)},
+            statistics={**examples.statistics, **self._model.successor(dense)},
         )
 
 
@@ -200,7 +212,7 @@ class LayeredLearner(ExampleLearner):
     def _push_of(self, ready: Ready) -> ExamplePush:
         batch, lookups = ready.prepared.batch, ready.lookups
         if batch.size == 0:
-            return self._flat(ready)
+            return super()._push_of(ready)
         fids = {table: lookup.fids for table, lookup in lookups.items()}
         pulled = self._shard.begin_pull(fids, dense=True).result()
         found = self._model.forward_layered(Inputs(batch, lookups, pulled.rows, pulled.dense))
@@ -238,12 +250,6 @@ def example_learner(
     elif isinstance(model, TieredModel):
         kind = TieredLearner
     return kind(layout, client, generation, stages, model, compensation)
-
-
-def _observed(
-    scaling: PlattScaling, batch: Batch, known: F32, probabilities: F32
-) -> Mapping[str, F32]:
-    return {SCALING: scaling.observed(batch, log_odds(probabilities), known)}
 
 
 def has_local_shard(client: RoutingClient) -> bool:

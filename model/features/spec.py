@@ -286,7 +286,14 @@ class FeatureSpec:
                 budget.spend(feature.name, len(found.fids))
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
-        for number, span in zip(self.dense, self.layout.spans.values(), strict=True):
+        numbers = self.dense
+        if self.statistics is not None:
+            names = {*columns.schema.names, *(() if shared is None else shared.schema.names)}
+            # Statistics are many, and only impression logs hold their values.
+            if names.isdisjoint(self.statistics.names):
+                numbers = numbers[: len(numbers) - self.layout.counted]
+                self.statistics.within(dense).fill(np.nan)
+        for number, span in zip(numbers, self.layout.spans.values(), strict=False):
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _all_in(shared_rows, number)
             rows = shared_rows if shared_rows is not None and is_shared else each

@@ -192,7 +192,8 @@ class Statistics(Enricher):
         if examples.needs_inputs and inputs is not examples.dense:
             # Values that a record or request provides take precedence.
             own = self.within(examples.writable_dense())
-            np.copyto(own, inputs, where=examples.is_scratch or np.isnan(own))
+            unknown = np.isnan(own)
+            np.copyto(own, inputs, where=examples.is_scratch or bool(unknown.all()) or unknown)
         if examples.ticks is None:
             return None
         newest = int(updates.view(np.uint32)[:, LAST].max())
@@ -203,11 +204,13 @@ class Statistics(Enricher):
     ) -> F32:
         """Return an array whose last columns are the count features. In training, also update the counts."""
         n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
-        measured, ordered = np.empty((len(measures), n), np.float32), np.empty(n, np.float32)
+        # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
+        measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
+        ordered = np.empty(n, np.float32)
         outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
         settings = self.rule.layout, self.rule.panes, measures, outcomes, measured
         is_small = examples.slates is None and examples.dense.size <= BRIEF
-        in_place = is_small and examples.is_scratch
+        in_place = examples.slates is None and examples.is_scratch
         out = examples.dense if in_place else np.empty((n, len(self.inputs)), np.float32)
         if is_small:
             tick = _tick(examples.now_us)
@@ -218,7 +221,8 @@ class Statistics(Enricher):
         seen = seen or self._seen(examples)
         counter_kernels.measure(places, *seen, words, words_of(updates), *settings)
         if len(measures):
-            slate_kernels.within_slates(measured, seen.slates, self._contexts, ordered, out)
+            slates = seen.slates if self.depend_on_slate else np.array([0, n])
+            slate_kernels.within_slates(measured, slates, self._contexts, ordered, out)
         return out
 
     def logged(self, batch: Batch) -> Mapping[str, Any]:
@@ -284,7 +288,9 @@ class Statistics(Enricher):
     @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
-        return [*dict.fromkeys(map(self._measure_of, self.inputs))]
+        # The kernel is fastest if the counts and rates of one window are adjacent.
+        measures = set(map(self._measure_of, self.inputs))
+        return sorted(measures, key=lambda one: (one[0], one[3], one[1], one[2]))
 
     @cached_property
     def _measures(self) -> I64:

@@ -112,13 +112,19 @@ def _shares(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
 
 
 @inlined
+def _count(rows: U32, i: Int, newest: float, before: float) -> float:
+    """Return the sum of the two time buckets at rows[i], weighted by their _shares()."""
+    return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
+
+
+@inlined
 def _window(
     rows: U32, at: Int, tick: Int, window: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
     """Return how often an outcome, such as a click, occurred in the sliding window ending at time `tick`."""
     newest, before = _shares(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + outcome)
-    return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
+    return _count(rows, i, newest, before)
 
 
 @inlined
@@ -202,9 +208,9 @@ def _measured(
     layout: CounterLayout,
     panes: I64,
 ) -> float:
-    """Compute one count feature, such as a click count or rate, for one ID. Only a MEAN can be <= 0.
+    """Compute a MEAN, AGE or SINCE for one ID. Only a MEAN can be <= 0.
 
-    `usual` is the global rate or mean, or NaN. For MEAN, `outcome` is layout.outcomes plus the column index.
+    `usual` is the global mean, or NaN. For MEAN, `outcome` is layout.outcomes plus the column index.
     """
     longest = panes[layout.windows - 1]
     if kind == MEAN:
@@ -217,14 +223,13 @@ def _measured(
         return (total + usual * _PRIOR) / (many + _PRIOR)
     if kind == AGE:
         return _since(tick, _first(rows, at, tick, longest) if at >= 0 else 0)
-    if kind == SINCE:
-        return _since(tick, _latest(rows, at, tick, outcome, longest) if at >= 0 else 0)
-    found = _window(rows, at, tick, window, outcome, layout, panes) if at >= 0 else 0.0
-    if kind == COUNT:
-        return 1.0 + found
-    views = _window(rows, at, tick, window, 0, layout, panes) if at >= 0 else 0.0
-    others = max(views - found, 0.0)
-    return (found + usual * _PRIOR) / (others + (1.0 - usual) * _PRIOR)
+    return _since(tick, _latest(rows, at, tick, outcome, longest) if at >= 0 else 0)
+
+
+@inlined
+def _odds(found: float, views: float, usual: float) -> float:
+    """Return the odds of an outcome per view, smoothed toward the global rate `usual`."""
+    return (found + usual * _PRIOR) / (max(views - found, 0.0) + (1.0 - usual) * _PRIOR)
 
 
 @inlined
@@ -261,20 +266,44 @@ def _measure_slate(
     for column in range(layout.numbers):
         many, total = _numbers(rows, whole, tick, layout.windows - 1, column, layout, panes)
         usual[layout.outcomes + column] = total / many if many > 0.0 else np.nan
-    for m in range(len(measures)):
-        key, kind, outcome, window = (
-            measures[m, 0],
-            measures[m, 1],
-            measures[m, 2],
-            measures[m, 3],
+    first = 0
+    while first < len(measures):
+        key, kind, window, last = (
+            measures[first, 0],
+            measures[first, 1],
+            measures[first, 3],
+            first + 1,
         )
+        # Adjacent counts and rates of one window share the expensive part, a division.
+        while (
+            last < len(measures)
+            and max(kind, measures[last, 1]) <= RATE
+            and (measures[last, 0] == key and measures[last, 3] == window)
+        ):
+            last += 1
         for i in range(begin, end):
-            if i > begin and places[key, i] == places[key, i - 1]:
-                out[m, i] = out[m, i - 1]
-                continue
             at = places[key, i] * width if places[key, i] >= 0 else -1
-            found = _measured(rows, at, tick, kind, outcome, window, usual[outcome], layout, panes)
-            out[m, i] = np.float32(found) if kind == MEAN else _logarithm(found)
+            if i > begin and places[key, i] == places[key, i - 1]:
+                for m in range(first, last):
+                    out[m, i] = out[m, i - 1]
+            elif kind <= RATE:
+                newest, before = _shares(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
+                counts = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
+                views = _count(rows, counts, newest, before)
+                for m in range(first, last):
+                    outcome = measures[m, 2]
+                    found = _count(rows, counts + 2 * outcome, newest, before)
+                    is_rate = measures[m, 1] == RATE
+                    out[m, i] = _logarithm(
+                        _odds(found, views, usual[outcome]) if is_rate else 1.0 + found
+                    )
+            else:
+                outcome = measures[first, 2]
+                found = _measured(
+                    rows, at, tick, kind, outcome, window, usual[outcome], layout, panes
+                )
+                out[first, i] = np.float32(found) if kind == MEAN else _logarithm(found)
+        first = last
 
 
 @called_with(matrices="places happened measures out")

@@ -89,8 +89,10 @@ def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F3
     """Turn count features into model inputs: unchanged, minus the slate mean, or ranked within the slate.
 
     measured: float32[m, n]. slates: int64[p + 1], slate offsets. ordered: float32[n], scratch.
-    inputs: int64[k, 2], each input's feature index and transform. out: float32[n, k].
+    inputs: int64[k, 2], each input's feature index and transform. out: float32[n, any], whose last k columns
+        are written.
     A rank is the fraction of the slate with a lower value, where ties count half. NaN stays NaN.
     """
+    first = out.shape[1] - len(inputs)
     for slate in range(len(slates) - 1):
-        within_slate(measured, slates[slate], slates[slate + 1], inputs, ordered, out, 0)
+        within_slate(measured, slates[slate], slates[slate + 1], inputs, ordered, out, first)

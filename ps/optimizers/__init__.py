@@ -10,7 +10,8 @@ from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import BASE_RATE, GAINS, Kalman, RunningMean
 from trilith.ps.optimizers.quantiles import QuantileSketch
 from trilith.ps.optimizers.registry import OPTIMIZERS, optimizer_from_mapping, settings_of
-from trilith.ps.optimizers.spec import Optimizer
+from trilith.ps.optimizers.spec import Optimizer, SampleMerger
+from trilith.ps.optimizers.stacking import StackedRegression
 
 __all__ = [
     "BASE_RATE",
@@ -27,7 +28,9 @@ __all__ = [
     "QuantileSketch",
     "RowwiseAdaGrad",
     "RunningMean",
+    "SampleMerger",
     "Sgd",
+    "StackedRegression",
     "optimizer_from_mapping",
     "settings_of",
 ]

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 
 from trilith.base.errors import ShapeError
-from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.kernels.quantiles import (
     BUFFERED,
     MISSING,
@@ -19,7 +18,7 @@ from trilith.ps.optimizers.kernels.quantiles import (
     merge_samples,
     write_samples,
 )
-from trilith.ps.optimizers.spec import Optimizer, packed
+from trilith.ps.optimizers.spec import SampleMerger, packed
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
@@ -38,7 +37,7 @@ _PLACES = np.sort((_ALL_ROWS + 0.5) * (math.sqrt(5) - 1) / 2 % 1)
 
 
 @dataclass(frozen=True, slots=True)
-class QuantileSketch(Optimizer):
+class QuantileSketch(SampleMerger):
     """A pseudo-optimizer for the running quantiles of c columns. Its "gradients" come from samples_of().
 
     The variable is float32[1 + c, ROW_WIDTH]: an unused row, then each column's count and its quantile at each
@@ -49,8 +48,6 @@ class QuantileSketch(Optimizer):
 
     horizon: float = 1e5
 
-    # The kernels of ps.kernels.optimize only initialize the variable.
-    kind: ClassVar[int] = optimize.RUNNING_MEAN
     name: ClassVar[str] = "quantile_sketch"
 
     def state_width(self, width: int) -> int:
@@ -60,7 +57,6 @@ class QuantileSketch(Optimizer):
         return packed(self.horizon)
 
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
-        """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
         fits = samples.ndim == 2 and shape == (len(samples), ROW_WIDTH) and samples.size
         if not fits or samples.dtype != np.float32 or not samples[0, 0] >= 1:
             raise ShapeError(
@@ -69,7 +65,6 @@ class QuantileSketch(Optimizer):
             )
 
     def merge(self, quantiles: F32, state: F32, samples: F32) -> None:
-        """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
         scratch = np.empty((2, 2 * (POINTS + BUFFERED + samples.shape[1])))
         sketches = state.reshape(-1, SKETCH_WIDTH)
         merge_samples(samples, quantiles, sketches, _SHARES, self.horizon, scratch)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 import numpy as np
 
 from trilith.base.errors import SpecError
-from trilith.ps.kernels.optimize import HYPER_WIDTH
+from trilith.ps.kernels.optimize import HYPER_WIDTH, RUNNING_MEAN
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -69,6 +69,23 @@ class Optimizer(ABC):
         mine: Any = self
         made: Self = replace(mine, learning_rate=learning_rate)
         return made
+
+
+class SampleMerger(Optimizer):
+    """A pseudo-optimizer for a dense variable. Pushes carry samples, which the shard merges into its state."""
+
+    __slots__ = ()
+
+    # The kernels of ps.kernels.optimize only initialize the variable.
+    kind: ClassVar[int] = RUNNING_MEAN
+
+    @abstractmethod
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
+        """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
+
+    @abstractmethod
+    def merge(self, weights: F32, state: F32, samples: F32, /) -> None:
+        """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
 
 
 def packed(*values: float) -> F32:

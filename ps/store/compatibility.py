@@ -10,7 +10,7 @@ from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.migration import migrated, migrated_dense
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 
@@ -62,8 +62,9 @@ def differences(
             if f"{name}.{slot}" not in dropped
         ]
     names = PartNames(stored.features, job.features, without_changed)
+    outdated = regressions_dropped(stored, {name: one.parts for name, one in job.dense.items()})
     for name, variable in sorted(stored.dense.items()):
-        if name in reset:
+        if name in reset or name in outdated:
             continue
         if name not in job.dense:
             found.append(f"dense variable {name} is in the store, not in the job")
@@ -77,6 +78,15 @@ def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[st
     """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature named there."""
     slots = (one.rows for one in stored.features or () if one.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
+
+
+def regressions_dropped(stored: ModelDescription, parts: Mapping[str, object]) -> set[str]:
+    """Return the stacked regressions that start again, because their inputs changed and their terms interact.
+
+    parts: The parts of each of the job's dense variables.
+    """
+    own = (name for name, one in stored.dense.items() if one.optimizer == "stacked_regression")
+    return {name for name in own if stored.dense[name].parts != parts.get(name)}
 
 
 def names_dropped(

@@ -14,7 +14,7 @@ import numpy as np
 
 from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
 from trilith.ps.state.names import name_tables_in
-from trilith.ps.store.compatibility import names_dropped, rows_reset
+from trilith.ps.store.compatibility import names_dropped, regressions_dropped, rows_reset
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.migration import migrated, padded
 from trilith.ps.store.rows import pick
@@ -139,6 +139,7 @@ def filter_for(
     dropped |= names_dropped(stored, dropped, kept)
     if not kept:
         dropped |= {*name_tables_in(stored.tables)}
+    dropped |= regressions_dropped(stored, {d.name: d.parts for one in specs for d in one.dense})
     fit = DenseFit(stored, specs, names)
     before = _sliced_in(stored)
     now = {one.name for spec in specs for one in spec.dense if one.held is not None}

@@ -1,0 +1,117 @@
+"""Kernels that apply and fit the stacked regression of ps.optimizers.stacking."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
+from trilith.ps.optimizers.kernels.quantiles import MISSING
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, U8, Int
+
+# The rows of the variable: the intercept, the logit's term, a linear term for each input, and the stumps.
+INTERCEPT, LOGIT, INPUTS = 0, 1, 2
+# Its columns. A stump compares the input in the row INPUT with THRESHOLD. An unused stump has the INPUT 0.
+WEIGHT, MEAN, INPUT, THRESHOLD = 0, 1, 2, 3
+# Bounds of linear terms. No statistic exceeds its bound, but a request can supply any value.
+LARGEST_LOGIT, LARGEST_INPUT = np.float32(12), np.float32(256)
+# The examples whose inputs stay in the first-level cache while all terms are added.
+_BLOCK = 32
+_ZERO, _ONE = np.float32(0), np.float32(1)
+
+
+@inlined
+def _add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+    stumps = INPUTS + len(columns)
+    for i in range(len(logits)):
+        bounded = min(max(logits[i], -LARGEST_LOGIT), LARGEST_LOGIT)
+        logits[i] += terms[INTERCEPT, WEIGHT] + terms[LOGIT, WEIGHT] * (
+            bounded - terms[LOGIT, MEAN]
+        )
+    for begin in range(0, len(logits), _BLOCK):
+        block, out = values[begin : begin + _BLOCK], logits[begin : begin + _BLOCK]
+        for term in range(INPUTS, len(terms)):
+            weight, mean = terms[term, WEIGHT], terms[term, MEAN]
+            if weight == _ZERO:
+                continue
+            if term < stumps:
+                column = np.uint64(columns[term - INPUTS])
+                for i in range(len(out)):
+                    x = block[i, column]
+                    centered = min(max(x, -LARGEST_INPUT), LARGEST_INPUT) - mean
+                    out[i] += weight * (centered if x == x else _ZERO)
+            elif INPUTS <= terms[term, INPUT] < stumps:
+                column = np.uint64(columns[np.int64(terms[term, INPUT]) - INPUTS])
+                threshold = terms[term, THRESHOLD]
+                above, below = weight * (_ONE - mean), -weight * mean
+                for i in range(len(out)):
+                    x = block[i, column]
+                    out[i] += above * np.float32(x > threshold) + below * np.float32(x <= threshold)
+
+
+@called_with(matrices="values terms")
+@kernel
+def add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+    """Add each term's weight times its centered value to `logits` (float32[n]). NaN adds nothing.
+
+    values: float32[n, any]. columns: int64[k], the column of each input. terms: float32[2 + k + stumps, 4].
+    """
+    _add_terms(values, columns, terms, logits)
+
+
+@called_with(matrices="values terms")
+@brief_kernel
+def add_terms_to_few(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+    """Run add_terms() without releasing the GIL, for small inputs."""
+    _add_terms(values, columns, terms, logits)
+
+
+@called_with(matrices="examples terms out")
+@kernel
+def write_centered(examples: F32, begin: Int, rows: I64, terms: F32, out: F32) -> None:
+    """Write the centered values of the terms in `rows` to `out` (float32[rows, n]). MISSING becomes 0.
+
+    examples: float32[3 + k, any], of which n columns from `begin` on are read. Row 1 + i feeds row i of `terms`.
+    """
+    for at in range(len(rows)):
+        term, own = terms[rows[at]], out[at]
+        mean, threshold = term[MEAN], term[THRESHOLD]
+        if rows[at] < len(examples) - 1:
+            values = examples[1 + rows[at], begin:]
+            for i in range(len(own)):
+                centered = min(max(values[i], -LARGEST_INPUT), LARGEST_INPUT) - mean
+                own[i] = centered if values[i] != MISSING else _ZERO
+        elif INPUTS <= term[INPUT] < len(examples) - 1:
+            values = examples[1 + np.int64(term[INPUT]), begin:]
+            for i in range(len(own)):
+                centered = np.float32(values[i] > threshold) - mean
+                own[i] = centered if values[i] != MISSING else _ZERO
+        else:
+            for i in range(len(own)):
+                own[i] = _ZERO
+
+
+@called_with(matrices="values thresholds out")
+@kernel
+def write_bins(values: F32, thresholds: F32, out: U8) -> None:
+    """Count the thresholds (float32[k, t]) below each of `values` (float32[k, n]). MISSING gets the bin t + 1."""
+    for row in range(len(values)):
+        own, given = out[row], values[row]
+        for i in range(len(own)):
+            own[i] = np.uint8(given[i] == MISSING) * np.uint8(thresholds.shape[1] + 1)
+        for threshold in thresholds[row]:
+            for i in range(len(own)):
+                own[i] += np.uint8((given[i] > threshold) & (given[i] != MISSING))
+
+
+@called_with(matrices="bins out")
+@kernel
+def add_to_bins(bins: U8, amounts: F32, out: F32) -> None:
+    """Add each example's amount (float32[n]) to its bin (uint8[n, k]) in every row of `out` (float32[k, any])."""
+    for i in range(len(bins)):
+        amount = amounts[i]
+        for row in range(len(out)):
+            out[row, bins[i, row]] += amount

@@ -1,0 +1,250 @@
+"""A dense variable that holds a logistic regression on a model's logit and its numeric inputs (ADR 0097).
+
+The regression is an extended Kalman filter with a full covariance, in information form. It keeps weighted means
+and co-moments of its terms, and solves a ridge regression after each step. Besides linear terms, it has decision
+stumps (x > threshold), which are chosen by boosting on the latest examples.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+import numpy as np
+
+from trilith.base.errors import ShapeError
+from trilith.ps.optimizers.kernels.quantiles import write_samples
+from trilith.ps.optimizers.kernels.stacking import (
+    INPUTS,
+    INTERCEPT,
+    LARGEST_LOGIT,
+    LOGIT,
+    MEAN,
+    WEIGHT,
+    add_to_bins,
+    write_bins,
+    write_centered,
+)
+from trilith.ps.optimizers.spec import SampleMerger, packed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.arrays import F32, I64
+
+# The rows of a sample, which has one column per example. Row 1 + i belongs to row i of the variable.
+_LABEL, _IMPORTANCE, _LOGIT = 1, 0, 1 + LOGIT
+# The state starts with the number of buffered examples, the number of full buffers so far, and the sums of
+# curvatures and of weighted targets. The co-moments with the target, those of the terms, and the buffer follow.
+_FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
+BUFFERED = 2_048
+# The examples per step, by the number of full buffers. Later steps change little, so they can be rare.
+_STEPS = (256, 256, 512, 512, 512, 512, 1_024)
+# The number of examples after which old examples fade.
+_HORIZON = 3e5
+# The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
+# precision is _PER_VARIANCE times its variance plus _LEAST_VARIANCE, which makes the prior free of units.
+_OF_INTERCEPT, _OF_LOGIT, _OF_STUMP = 20.0, 20.0, 200.0
+_PER_VARIANCE, _LEAST_VARIANCE = 200.0, 0.05
+# An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
+_LARGEST_MOVE = 5.0
+# A curvature is large if it exceeds the mean of its step by this factor.
+_LARGE = 3.0
+# Each full buffer adds this many stumps. Once all are in use, every _RENEWAL-th buffer replaces the weakest.
+_ADDED, _RENEWAL = 16, 16
+# Boosting: the number of bins, the fewest examples on each side of a stump, the L2 penalty and the shrinkage.
+_BINS, _LEAST_SIDE, _PENALTY, _SHRINKAGE = 32, 40, 5.0, 0.5
+# The bins are quantiles of every few examples.
+_THINNING = 2
+
+
+@dataclass(frozen=True, slots=True)
+class StackedRegression(SampleMerger):
+    """A pseudo-optimizer that fits the regression. Its "gradients" are the examples from examples_of().
+
+    The result depends only on the sequence of examples, not on how they are cut into pushes. The variable is
+    described in ps.optimizers.kernels.stacking. Replicas do not receive the optimizer state.
+
+    inputs: The number of inputs. linear: The indexes of the inputs that have a linear term.
+    stumps: The number of stumps, which can use any input.
+    """
+
+    inputs: int
+    linear: tuple[int, ...]
+    stumps: int
+
+    name: ClassVar[str] = "stacked_regression"
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The shape of the variable."""
+        return INPUTS + self.inputs + self.stumps, 4
+
+    def state_width(self, width: int) -> int:  # noqa: ARG002
+        terms = 1 + len(self.linear) + self.stumps
+        return _HEAD + terms * (1 + terms) + (1 + INPUTS + self.inputs) * BUFFERED
+
+    def hyper(self) -> F32:
+        return packed()
+
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:  # noqa: ARG002
+        rows = 1 + INPUTS + self.inputs
+        if samples.ndim != 2 or len(samples) != rows or samples.dtype != np.float32:
+            raise ShapeError(
+                f"the examples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
+                f"expected float32[{rows}, n]"
+            )
+
+    def merge(self, weights: F32, state: F32, samples: F32) -> None:
+        buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
+        while samples.shape[1]:
+            filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
+            step = _STEPS[min(rounds, len(_STEPS) - 1)]
+            end = min(filled + samples.shape[1], (filled // step + 1) * step)
+            buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
+            state[_FILLED] = end % BUFFERED
+            if end % step:
+                return
+            fit = _Fit(self, weights, state)
+            fit.add(buffer, end - step, end, step // _STEPS[0] | 1)
+            fit.solve()
+            if end == BUFFERED:
+                # The count cycles, because float32 cannot count forever.
+                state[_ROUNDS] = rounds + 1 if rounds + 1 < 2 * _RENEWAL else _RENEWAL
+                if rounds * _ADDED < self.stumps or (rounds + 1) % _RENEWAL == 0:
+                    fit.grow(buffer)
+
+
+def examples_of(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
+    """Return a non-empty batch as float32[3 + k, n]. Its inputs are the k `columns` of `values` (float32[n, any])."""
+    samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)
+    write_samples(np.ascontiguousarray(values), np.arange(len(values)), columns, samples[_LOGIT:])
+    samples[_LABEL], samples[_IMPORTANCE] = labels, 1 if weights is None else weights
+    samples[_LOGIT] = np.fmax(np.fmin(logits, LARGEST_LOGIT), -LARGEST_LOGIT)
+    return samples
+
+
+class _Fit:
+    """A view of a variable and its state. Its terms are the logit, the linear inputs and the stumps."""
+
+    def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
+        self._variable, self._state = weights, state
+        self._stumps = weights[INPUTS + spec.inputs :]
+        self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
+        self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
+        n = len(self._rows)
+        self._with_target = state[_HEAD : _HEAD + n]
+        self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
+
+    def _centered(self, buffer: F32, begin: int, end: int) -> tuple[F32, F32]:
+        """Return the centered terms of some examples (float32[terms, n]), and the corrections of their logits."""
+        x = np.empty((len(self._rows), end - begin), np.float32)
+        write_centered(buffer, begin, self._rows, self._variable, x)
+        return x, self._variable[INTERCEPT, WEIGHT] + self._variable[self._rows, WEIGHT] @ x
+
+    def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
+        """Linearize the examples' loss at the current weights, and add it to the sums."""
+        samples = buffer[:, begin:end]
+        x, corrections = self._centered(buffer, begin, end)
+        errors, curvatures = _derivatives(samples, samples[_LOGIT] + corrections)
+        # A sample of the curvatures is enough. They only scale the steps, and all errors still count.
+        # It holds every large one, because the error of a rare label would overshoot without its curvature.
+        is_large = curvatures > _LARGE * curvatures.mean()
+        chosen = np.flatnonzero(is_large | (np.arange(len(errors)) % stride == 0))
+        curvatures = np.where(is_large, curvatures, stride * curvatures)[chosen]
+        kept, state = np.float32(1 - samples.shape[1] / _HORIZON), self._state
+        mass, target = kept * state[_MASS], kept * state[_TARGET]
+        total = mass + curvatures.sum()
+        if total < 1e-6:
+            return
+        # Center on the new means first, because uncentered sums would lose too much precision in float32.
+        some, targets = x.take(chosen, axis=1), errors
+        moved = some @ (curvatures / total)
+        targets[chosen] += curvatures * corrections[chosen]
+        target += targets.sum()
+        self._with_target *= kept
+        self._with_target += x @ targets - target * moved
+        some -= moved[:, None]
+        some *= np.sqrt(curvatures)
+        self._moments *= kept
+        self._moments += some @ some.T
+        self._moments += np.outer(mass * moved, moved)
+        self._variable[self._rows, MEAN] += moved
+        state[_MASS], state[_TARGET] = total, target
+
+    def solve(self) -> None:
+        """Set the weights to the most probable ones."""
+        mass, linear = float(self._state[_MASS]), len(self._linear)
+        matrix = self._moments.astype(np.float64)
+        prior = _PER_VARIANCE * (matrix.diagonal() / max(mass, 1e-6) + _LEAST_VARIANCE)
+        prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
+        matrix[np.diag_indices_from(matrix)] += prior
+        self._variable[self._rows, WEIGHT] = np.linalg.solve(matrix, self._with_target)
+        self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / (mass + _OF_INTERCEPT)
+
+    def grow(self, samples: F32) -> None:
+        """Replace the least useful stumps with those that fit the examples' remaining errors best."""
+        linear, logits = (
+            len(self._linear),
+            samples[_LOGIT] + self._centered(samples, 0, BUFFERED)[1],
+        )
+        use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP)
+        weakest = np.argsort(use, kind="stable")[:_ADDED]
+        for at, (row, threshold, mean) in zip(weakest, _boosted(samples, logits), strict=False):
+            self._stumps[at] = 0, mean, INPUTS + row, threshold
+            term = linear + at
+            self._with_target[term] = self._moments[term] = self._moments[:, term] = 0
+        self.solve()
+
+
+def _derivatives(samples: F32, logits: F32) -> tuple[F32, F32]:
+    """Return each example's weighted error (label minus prediction) and the curvature of its loss.
+
+    The weights are scaled to sum to the effective sample size, so that their unit does not weaken the prior.
+    """
+    weights = samples[_IMPORTANCE].astype(np.float64)
+    weights *= weights.sum() / (weights @ weights or 1.0)
+    predictions = 0.5 + 0.5 * np.tanh(0.5 * logits.astype(np.float64))
+    errors = samples[_LABEL] - predictions
+    curvatures = np.maximum(predictions * (1 - predictions), np.abs(errors) / _LARGEST_MOVE)
+    return (weights * errors).astype(np.float32), (weights * curvatures).astype(np.float32)
+
+
+def _boosted(samples: F32, logits: F32) -> Iterator[tuple[int, float, float]]:
+    """Yield stumps by gradient boosting, each as its input, its threshold and the share of values above it."""
+    values, n = samples[1 + INPUTS :], samples.shape[1]
+    thresholds = np.sort(values[:, ::_THINNING], axis=1)
+    thresholds = thresholds[:, np.arange(1, _BINS) * thresholds.shape[1] // _BINS].copy()
+    # The last of an input's bins holds its missing values, which belong to neither side.
+    bins = np.empty(values.shape, np.uint8)
+    write_bins(values, thresholds, bins)
+    by_example = bins.T.copy()
+
+    def sides(each: F32) -> tuple[F32, F32]:
+        """Return the sums of `each` below and above every threshold."""
+        sums = np.zeros((len(values), _BINS + 1), np.float32)
+        add_to_bins(by_example, each, sums)
+        running = sums[:, :_BINS].cumsum(axis=1)
+        return running[:, :-1], running[:, -1:] - running[:, :-1]
+
+    errors, curvatures = _derivatives(samples, logits)
+    is_allowed = np.minimum(*sides(np.ones(n, np.float32))) >= _LEAST_SIDE
+    lower, upper = (mass + _PENALTY for mass in sides(curvatures))
+    while True:
+        below, above = sides(errors)
+        whole = (below + above) ** 2 / (lower + upper - _PENALTY)
+        gains = np.where(is_allowed, below**2 / lower + above**2 / upper - whole, 0)
+        row, cut = best = divmod(int(gains.argmax()), _BINS - 1)
+        if gains[best] <= 0:
+            return
+        is_allowed[best] = False
+        yield row, float(thresholds[best]), float(upper[best] / (lower[best] + upper[best]))
+        steps = np.where(bins[row] > cut, above[best] / upper[best], below[best] / lower[best])
+        errors -= _SHRINKAGE * curvatures * steps * (bins[row] < _BINS)
+
+
+def warm_up_stacking() -> None:
+    """Compile the kernels that fit a regression, which a warm-up batch is too small to reach."""
+    spec = StackedRegression(1, (0,), 1)
+    weights, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
+    spec.merge(weights, state, np.ones((2 + INPUTS, BUFFERED), np.float32))

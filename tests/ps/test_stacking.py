@@ -1,0 +1,119 @@
+"""The stacked regression finds the weights that a batch fit would, however its examples arrive."""
+
+import numpy as np
+import pytest
+
+from trilith.base.errors import ShapeError
+from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.optimizers.kernels.stacking import add_terms, add_terms_to_few
+from trilith.ps.optimizers.stacking import StackedRegression, examples_of
+
+SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
+COLUMNS = np.arange(4)
+
+
+def stream(n, seed=0, bias=-1.0):
+    """Return inputs, a model's logits, the true logits and labels. Only the difference of two inputs matters."""
+    random = np.random.default_rng(seed)
+    x = (130 + random.normal(size=(n, 1)) + 0.3 * random.normal(size=(n, 4))).astype(np.float32)
+    x[:, 2], x[:, 3] = 151, random.lognormal(10, 3, n)
+    x[random.random(n) < 0.1, 3] = np.nan
+    logits = (bias + random.normal(size=n)).astype(np.float32)
+    true = (
+        logits + 2 * (x[:, 0] - x[:, 1]) + np.where(np.isnan(x[:, 3]), 0, (x[:, 3] > 22_026) - 0.5)
+    )
+    return x, logits, true, (random.random(n) < 1 / (1 + np.exp(-true))).astype(np.float32)
+
+
+def fitted(x, logits, labels, size=1_000, weights=None):
+    store = DenseStore([DenseSpec("stacking", SPEC.shape, SPEC)], seed=0)
+    for at in range(0, len(x), size):
+        own = slice(at, at + size)
+        given = None if weights is None else weights[own]
+        update = {"stacking": examples_of(x[own], COLUMNS, logits[own], labels[own], given)}
+        store.check(update)
+        store.apply(update)
+    return store.export()["stacking"]
+
+
+def excess_loss(terms, bias=-1.0):
+    """Return the expected log loss above that of the true logits, relative to that of the model alone."""
+    x, logits, true, _ = stream(20_000, seed=1, bias=bias)
+    found, p = logits.copy(), 1 / (1 + np.exp(-true))
+    add_terms(x, COLUMNS, terms, found)
+    ours, alone, least = ((np.logaddexp(0, z) - p * z).mean() for z in (found, logits, true))
+    return (ours - least) / (alone - least)
+
+
+@pytest.mark.parametrize(("bias", "most"), [(-1.0, 0.2), (-5.0, 0.65)])
+def test_it_learns_correlated_inputs_and_a_threshold(bias, most):
+    x, logits, _, labels = stream(40_000, bias=bias)
+    assert excess_loss(fitted(x, logits, labels).weights, bias) < most
+
+
+def test_the_cut_into_pushes_changes_nothing():
+    x, logits, _, labels = stream(5_000)
+    first, *others = (fitted(x, logits, labels, size) for size in (5_000, 700, 13))
+    assert first.weights[6:, 0].all()
+    for one in others:
+        assert np.array_equal(one.weights, first.weights)
+        assert np.array_equal(one.state, first.state)
+
+
+def test_a_burst_of_sorted_labels_does_little_harm():
+    x, logits, _, labels = stream(30_720)
+    order = np.append(np.arange(26_000), 26_000 + np.argsort(x[26_000:, 0] - x[26_000:, 1]))
+    assert excess_loss(fitted(x[order], logits[order], labels[order]).weights) < 0.12
+
+
+def test_the_unit_of_weights_does_not_matter():
+    x, logits, _, labels = stream(2_000)
+    plain = fitted(x, logits, labels).weights
+    heavy = fitted(x, logits, labels, weights=np.full(2_000, 1e9, np.float32)).weights
+    np.testing.assert_allclose(heavy, plain, rtol=1e-3, atol=1e-5)
+    assert not fitted(x, logits, labels, weights=np.zeros(2_000, np.float32)).weights[:, 0].any()
+
+
+@pytest.mark.parametrize("label", [0, 1])
+def test_extreme_inputs_and_equal_labels_leave_it_finite(label):
+    x, logits, _, _ = stream(5_000)
+    x[::7], x[::11], x[::13], logits[::5], logits[::17] = 3e38, -3e38, np.nan, -1e30, np.nan
+    found = fitted(x, logits, np.full(5_000, label, np.float32))
+    assert np.isfinite(found.state).all()
+    assert np.abs(found.weights[:, 0]).max() < 20
+
+
+@pytest.mark.parametrize("add", [add_terms, add_terms_to_few])
+def test_the_kernel_equals_its_reference(add):
+    x, logits, _, labels = stream(5_000)
+    terms = fitted(x, logits, labels).weights
+    x, logits = x[:100].copy(), 10 * logits[:100]
+    x[3, 0], x[4, 1] = np.nan, 1e9
+    split = x[:, terms[6:, 2].astype(int) - 2]
+    above = np.where(np.isnan(split), np.nan, split > terms[6:, 3])
+    values = np.column_stack([np.ones(100), logits.clip(-12, 12), x.clip(-256, 256), above])
+    expected = logits + np.nan_to_num(values - terms[:, 1]) @ terms[:, 0]
+    add(np.ascontiguousarray(x[:, ::-1]), COLUMNS[::-1].copy(), terms, logits)
+    np.testing.assert_allclose(logits, expected, rtol=1e-5, atol=1e-4)
+
+
+def test_examples_of_another_shape_are_rejected():
+    with pytest.raises(ShapeError, match=r"expected float32\[7, n\]"):
+        SPEC.check("stacking", SPEC.shape, np.zeros((6, 3), np.float32))
+
+
+def test_rare_labels_with_unusual_inputs_do_not_make_it_overshoot():
+    random, n, spec = np.random.default_rng(2), 30_000, StackedRegression(60, (*range(60),), 16)
+    is_unusual = random.random(n) < 0.002
+    is_unusual[:14_000] = False
+    x = (0.1 * random.normal(size=(n, 60)) + 8 * is_unusual[:, None]).astype(np.float32)
+    labels = (random.random(n) < np.where(is_unusual, 0.5, 0.001)).astype(np.float32)
+    logits, columns = np.full(n, -7, np.float32), np.arange(60)
+    examples = examples_of(x, columns, logits, labels, None)
+    terms, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
+    for at in range(0, n, 1_024):
+        spec.merge(terms, state, examples[:, at : at + 1_024])
+        found = logits[is_unusual]
+        add_terms(x[is_unusual], columns, terms, found)
+        assert -8 < found.min() <= found.max() < 3
+    assert found.min() > -3
