@@ -44,7 +44,8 @@ _PUSH_EXAMPLES = 1_024
 _STEP_EXAMPLES = 64
 # The step size of multi-label models. Small steps partly make up for the lack of per-example updates.
 _HEADS_EXAMPLES = 32
-# The step size with statistics. They already describe new IDs, so larger steps lose little quality.
+# The step size with statistics. They already describe new IDs, so larger steps lose little quality. Under a
+# stacked regression, a model with per-example updates needs no smaller steps than one without layers.
 _COUNTED_EXAMPLES = 512
 # Larger batches of a recommender are faster, but train its ranker on fewer requests.
 _RECOMMENDER_EVENTS = 256
@@ -180,7 +181,10 @@ class Defaults:
         if self.loss.heads:
             return _HEADS_EXAMPLES
         if self._model.has_layers and self.job.settings.statistics is not None:
-            return _COUNTED_EXAMPLES
+            settings = self.job.settings
+            has_slates = bool(settings.explode or settings.join or train.metrics.impression_column)
+            is_stacked = self.stacks(0, has_slates=has_slates) and self._updates_per_example
+            return _PUSH_EXAMPLES if is_stacked else _COUNTED_EXAMPLES
         in_steps = self._model.has_layers or (train.grain == "batch" and self._model.by_example)
         return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
 

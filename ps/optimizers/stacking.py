@@ -39,7 +39,7 @@ _LABEL, _IMPORTANCE, _LOGIT = 1, 0, 1 + LOGIT
 _FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
 BUFFERED = 2_048
 # The examples per step, by the number of full buffers. Later steps change little, so they can be rare.
-_STEPS = (256, 256, 512, 512, 512, 512, 1_024)
+_STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
 # The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
