@@ -68,7 +68,7 @@ def probabilities(found):
 def test_a_slate_is_whole_however_far_apart_its_records_are(
     job, predictor, tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(score, "_SORTED_AT_ONCE", 3_000)
+    monkeypatch.setattr(score, "SORTED_AT_ONCE", 3_000)
     print("seed", seed := seed_of())
     rng = random.Random(seed)  # noqa: S311
     kinds = [[f"i{item}" for item in rng.sample(range(150), size)] for size in range(1, 9)]
