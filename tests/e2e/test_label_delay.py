@@ -414,7 +414,8 @@ def test_the_replay_has_the_examples_and_metrics_of_the_closed_loop(tmp_path):
                 events.append(stream, {**tick, "event_ts_us": now_us + (window_s + 10) * US})
             events.flush()
             until(lambda: len(served) == size * (number + 1), "the labels are trained on")  # noqa: B023
-            epoch = run.progress().epoch + 2
+            # The version that is being published now may lack the last push.
+            epoch = run.fleet.instances(0)[0].port.hello().cursor.epoch + 2
             until(lambda: min(run.target.status().replicas[0].epochs) >= epoch, "they are served")  # noqa: B023
     live = run.metrics
 
