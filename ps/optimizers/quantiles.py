@@ -56,6 +56,9 @@ class QuantileSketch(SampleMerger):
     def hyper(self) -> F32:
         return packed(self.horizon)
 
+    def sample_rows(self, shape: tuple[int, ...]) -> int:
+        return shape[0]
+
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
         fits = samples.ndim == 2 and shape == (len(samples), ROW_WIDTH) and samples.size
         if not fits or samples.dtype != np.float32 or not samples[0, 0] >= 1:

@@ -80,6 +80,10 @@ class SampleMerger(Optimizer):
     kind: ClassVar[int] = RUNNING_MEAN
 
     @abstractmethod
+    def sample_rows(self, shape: tuple[int, ...]) -> int:
+        """Return the number of rows of the samples for a variable of this shape."""
+
+    @abstractmethod
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
         """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
 

@@ -87,8 +87,11 @@ class StackedRegression(SampleMerger):
     def hyper(self) -> F32:
         return packed()
 
-    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:  # noqa: ARG002
-        rows = 1 + INPUTS + self.inputs
+    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+        return 1 + INPUTS + self.inputs
+
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
+        rows = self.sample_rows(shape)
         if samples.ndim != 2 or len(samples) != rows or samples.dtype != np.float32:
             raise ShapeError(
                 f"the examples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "

@@ -10,6 +10,7 @@ import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.messages import Push, RowGradients, StateUpdate
+from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
@@ -62,10 +63,14 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
             state[table.name] = StateUpdate(own, zeros)
         else:
             rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
+    dense = {name: np.zeros_like(value) for name, value in shard.pull_dense().items()}
+    for one in shard.spec.dense:
+        if isinstance(one.optimizer, SampleMerger):
+            dense[one.name] = np.ones((one.optimizer.sample_rows(one.shape), _ROWS), np.float32)
     return Push(
         (Span("warm-up", step, step + 1),),
         event_ts_us=0,
         rows=rows,
         state=state,
-        dense={name: np.ones_like(value) for name, value in shard.pull_dense().items()},
+        dense=dense,
     )

@@ -3,6 +3,7 @@
 import json
 import shutil
 import threading
+from typing import get_args
 
 import numpy as np
 import pyarrow as pa
@@ -27,6 +28,8 @@ from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
 from trilith.job.resolve_delay import waiting_folder as waiting_folder_of
+from trilith.job.warmup import ProcessRole, warm_up
+from trilith.ps.server.warmup import warm_up as warm_up_shard
 from trilith.serving.client import PredictClient
 from trilith.worker import delayed_labels, served_values, waiting_folder
 from trilith.worker.stream import delayed
@@ -162,6 +165,15 @@ def test_a_shard_that_is_killed_twice_loses_and_repeats_nothing(tmp_path):
     assert not kills
     assert seen == whole.offsets
     assert (progress.rows, progress.quarantined) == (whole.progress.rows, {})
+
+
+def test_every_process_warms_up_for_a_stacked_model(tmp_path):
+    plan = plan_of(tmp_path, clicks(), **WITH_STATE, train={"standbys": 1})
+    assert {"quantiles", "stacking"} <= {one.name for one in plan.shards[0].dense}
+    warm_up_shard(plan.shards[0])
+    for role in get_args(ProcessRole):
+        warm_up(plan, role)
+    assert Replay(plan).progress.examples == 3_000
 
 
 def test_max_examples_counts_shown_records_and_the_rest_keep_waiting(tmp_path):

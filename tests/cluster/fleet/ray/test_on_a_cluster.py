@@ -334,6 +334,24 @@ def test_a_replay_with_delayed_labels_ends_where_one_process_does(cluster, tmp_p
     assert outcome.progress.examples == 10_000
 
 
+@pytest.mark.more
+def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, tmp_path):
+    sections = {
+        "label": {"column": "click", "delay": "2s"},
+        "statistics": "auto",
+        "model": {"kind": "deepfm"},
+    }
+    job = small(tmp_path, ProcessCounts(shards=2, workers=2), **sections, cluster={})
+    plan = resolve(load_job(job.file), store=str(tmp_path / "here"))
+    with LocalRun(plan, clock=SystemClock(), serve=False) as here:
+        expected = here.run()
+    with on(cluster, job) as run:
+        run.follow(threading.Event(), lambda _: None)
+        progress = run.finish().progress
+    assert (progress.examples, progress.quarantined) == (10_000, {})
+    assert progress.log_loss == pytest.approx(expected.log_loss, rel=0.05)
+
+
 def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(
     cluster: Cluster, tmp_path: Path
 ) -> None:
