@@ -126,8 +126,8 @@ class TrainSection:
     )
     max_drift_s: Duration | None = key(
         "How far a worker may run ahead of the slowest worker, in event time, without having to wait. "
-        "Raise it to read files of different days in parallel. Jobs with statistics or histories "
-        "cannot set it. null: one minute.",
+        "Raise it to read files of different days in parallel. Jobs with statistics, histories or a "
+        "label delay cannot set it. null: one minute.",
         "1d",
         name="max_drift",
         default=None,

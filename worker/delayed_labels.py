@@ -55,11 +55,11 @@ class DelayedLabels:
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))
-        # For each partition of labels: the segment of its oldest waiting record, and the offset of that news.
+        # For each partition of labels: the segment of its oldest waiting record, and the label offset at which that changed.
         self._oldest: dict[str, tuple[int, int]] = {}
 
     def unserved(self, prepared: Prepared, arrivals: Arrivals) -> tuple[I64, I64]:
-        """Return the stream positions of labels whose record was dropped when shown, and of those it was lost."""
+        """Return the stream positions of labels whose record was dropped, and of those whose values are lost."""
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
         is_usable = np.isin(arrivals.places, usable)

@@ -56,6 +56,11 @@ class _Run(NamedTuple):
     ties: U64
     places: I64
 
+    def part(self, rows: slice) -> _Run:
+        """Return a view of a non-empty range of the records."""
+        known_us, ties, places = self.known_us[rows], self.ties[rows], self.places[rows]
+        return _Run(int(known_us[0]), self.first_offset, self.segment, known_us, ties, places)
+
 
 class WaitingRecords:
     """Records that wait for their labels, in memory or in a temporary folder. Not thread-safe."""
@@ -107,11 +112,10 @@ class WaitingRecords:
     def _take_due(self, until_us: int) -> Iterator[_Run]:
         while self._runs and self._runs[0].next_us <= until_us:
             run = heapq.heappop(self._runs)
-            count, arrays = int(np.searchsorted(run.known_us, until_us, "right")), run[3:]
-            yield _Run(*run[:3], *(one[:count] for one in arrays))  # type: ignore[arg-type]
+            count = int(np.searchsorted(run.known_us, until_us, "right"))
+            yield run.part(slice(count))
             if count < len(run.places):
-                rest = _Run(int(run.known_us[count]), *run[1:3], *(one[count:] for one in arrays))  # type: ignore[arg-type]
-                heapq.heappush(self._runs, rest)
+                heapq.heappush(self._runs, run.part(slice(count, None)))
 
     def _spill(self, memory_bytes: int) -> None:
         for number in self._segments.take_gone():
