@@ -262,6 +262,7 @@ def tail(
     """
     with exit_codes(str(path)):
         from trilith.ingest.sources.log_source import LogSource
+        from trilith.model.packed import unpacked
 
         # Open without following first, because following would create a missing log.
         source = LogSource(path, follow=False)
@@ -274,7 +275,7 @@ def tail(
         while True:
             for reader in readers.values():
                 for chunk in takewhile(lambda chunk: not chunk.is_quiet, reader):
-                    for record in chunk.columns.to_pylist():
+                    for record in unpacked(chunk.columns).to_pylist():
                         typer.echo(json.dumps(record, default=str, ensure_ascii=False))
             if not follow:
                 return

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.model.batch import Batch, FidColumn
 from trilith.model.explanation import Contribution, Explanation
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.serving import predict_pb2 as pb
@@ -18,8 +19,7 @@ from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32
-    from trilith.model.batch import Batch
+    from trilith.base.arrays import F32, I64
     from trilith.model.features import FeatureSpec
 
 _FLOATS = np.dtype("<f4")
@@ -31,16 +31,31 @@ class ServedFeatures(NamedTuple):
     """A request's model inputs, including the counts, histories and attributes that the server added."""
 
     spec: FeatureSpec
-    batch: Batch
+    ids: Mapping[str, FidColumn]
+    dense: F32
 
     @property
     def nbytes(self) -> int:
-        """The approximate size of the batch's columns in bytes."""
-        return self.batch.dense.nbytes + sum(one.fids.nbytes for one in self.batch.columns.values())
+        """The approximate size of the inputs in bytes."""
+        return self.dense.nbytes + sum(one.fids.nbytes for one in self.ids.values())
 
     def columns(self) -> dict[str, Any]:
         """Return the feature values that the server filled in, as columns for the impression log."""
-        return {n: c for one in self.spec.enrichers for n, c in one.logged(self.batch).items()}
+        size = len(self.dense)
+        batch = Batch(size, self.ids, self.dense, np.zeros(size, np.int64))
+        return {n: c for one in self.spec.enrichers for n, c in one.logged(batch).items()}
+
+    @staticmethod
+    def selected(requests: Sequence[ServedFeatures], rows: I64) -> ServedFeatures:
+        """Return the given rows (int64[k]) of the concatenated inputs of requests to one model."""
+        spec = requests[0].spec
+        ids = {
+            name: FidColumn.concatenated([one.ids[name] for one in requests]).take(rows)
+            for enricher in spec.enrichers
+            for name in enricher.id_columns
+        }
+        dense = np.concatenate([one.dense for one in requests])
+        return ServedFeatures(spec, ids, dense.take(rows, axis=0))
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka.connection import client, library, produce
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
+from trilith.model.packed import unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -92,7 +93,7 @@ class TopicProducer:
                     yield _Message(part, encoded(part), partition=partition)
             return
         encode = msgspec.json.encode if self._payload == "json" else msgspec.msgpack.encode
-        for at, row in enumerate(records.to_pylist()):
+        for at, row in enumerate(unpacked(records).to_pylist()):
             key = None if self._key is None else row[self._key].encode()
             yield _Message(records.slice(at, 1), encode(row), key)
 

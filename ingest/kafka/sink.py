@@ -23,6 +23,7 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SinkError, SourceSpecError, WorkerError
 from trilith.ingest.kafka.connection import client, library, produce
 from trilith.ingest.kafka.consumer import TopicConsumer
+from trilith.model.packed import unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
@@ -94,7 +95,7 @@ class KafkaSink:
             self._poll_pending()
         if sequence <= self.last_sequence:
             return
-        values = dict(enumerate(map(msgspec.json.encode, records.to_pylist())))
+        values = dict(enumerate(map(msgspec.json.encode, unpacked(records).to_pylist())))
         count = len(values)
         while too_large := self._write(values, sequence, count):
             if self._rejected and not self._is_alone:

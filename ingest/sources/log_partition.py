@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -18,17 +18,16 @@ from trilith.ingest.errors import (
     SourceError,
 )
 from trilith.ingest.log.reader import LogCursor
-from trilith.ingest.sources.stored_columns import locate, project
+from trilith.ingest.sources.stored_columns import Selection
 from trilith.ingest.stream.events import EventChunk, lost_chunks
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from trilith.base.arrays import I64
     from trilith.ingest.log.reader import LogReader
     from trilith.ingest.log.watermark import Watermark
-    from trilith.ingest.sources.stored_columns import ColumnPath
 
 logger = logging.getLogger(__name__)
 
@@ -60,10 +59,7 @@ class LogPartition:
         self._view = view
         self._next = first + begin
         self._cursor = LogCursor(log, self._next, is_timed=view.is_timed)
-        self._names = list(view.columns or ())
-        # The schema of the last records read, and the paths of the selected columns in it.
-        self._schema: pa.Schema | None = None
-        self._paths: Sequence[ColumnPath | None] = ()
+        self._select = None if view.columns is None else Selection(view.columns)
 
     @property
     def next(self) -> int:
@@ -85,7 +81,7 @@ class LogPartition:
             rows = 0
             try:
                 for _, records in self._cursor.batches(end, self._view.chunk_rows):
-                    columns = self._projected(records)
+                    columns = records if self._select is None else self._select(records)
                     if held and rows + columns.num_rows > self._view.chunk_rows:
                         yield self._chunk(concatenated(held))
                         held, rows = [], 0
@@ -136,18 +132,6 @@ class LogPartition:
         for chunk in lost_chunks(self._name, begin, begin + lost, self._view.columns or ()):
             self._next = self._first + chunk.span.end
             yield chunk
-
-    def _projected(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        names = self._view.columns
-        if names is None:
-            return records
-        schema = records.schema
-        if schema.names == self._names:
-            return records
-        if self._schema is None or not schema.equals(self._schema):
-            fields: Any = schema
-            self._schema, self._paths = schema, [locate(fields, name) for name in names]
-        return project(records, self._paths, names)
 
 
 def _advice(error: Exception) -> str:

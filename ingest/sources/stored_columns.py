@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections import deque
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -17,6 +18,7 @@ from trilith.ingest.sources.stored_entries import (
     typed_value,
     within_texts,
 )
+from trilith.model.packed import coalesced, member_column, members_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -99,6 +101,61 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
     return (name,) if is_text(whole) else None
 
 
+class Selection:
+    """A reusable selection of a stream's columns by name, for record batches whose schemas vary.
+
+    Selecting a packed column (model.packed) selects every stored column that has any of its statistics,
+    so their names are ignored from there on. Any other statistic is taken out of the packed columns.
+    """
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names: list[str] = []
+        self._members: set[str] = set()
+        for name in names:
+            self._members.update(members_of(name))
+            if not members_of(name) and name not in self._members:
+                self._names.append(name)
+        # The plans for the schemas that were seen last. A stream alternates between a few.
+        self._plans: deque[tuple[pa.Schema, _Plan]] = deque(maxlen=8)
+
+    def __call__(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        schema = batch.schema
+        plan = next((plan for known, plan in self._plans if known.equals(schema)), None)
+        if plan is None:
+            plan = self._plan(schema)
+            self._plans.appendleft((schema, plan))
+        if plan.is_whole:
+            return batch
+        found = project(batch, plan.paths, plan.names)
+        for at, packed in plan.packed.items():
+            name = plan.names[at]
+            parts = [member_column(one, batch.column(one), name) for one in packed]
+            found = found.set_column(at, name, coalesced([*parts, found.column(at)]))
+        return found
+
+    def _plan(self, schema: pa.Schema) -> _Plan:
+        stored = schema.names
+        carriers = (one for one in stored if not self._members.isdisjoint((one, *members_of(one))))
+        names = list(dict.fromkeys([*self._names, *carriers]))
+        packed = {
+            at: found
+            for at, name in enumerate(names)
+            if (found := [one for one in stored if name in members_of(one)])
+        }
+        fields: Any = schema
+        paths = [locate(fields, name) for name in names]
+        return _Plan(names, paths, packed, names == stored and not packed)
+
+
+class _Plan(NamedTuple):
+    """How to select from one schema. `packed` lists the packed columns that have names[i], by i."""
+
+    names: list[str]
+    paths: list[ColumnPath | None]
+    packed: dict[int, list[str]]
+    is_whole: bool
+
+
 def project(
     batch: pa.RecordBatch, paths: Sequence[ColumnPath | None], names: Sequence[str]
 ) -> pa.RecordBatch:
@@ -157,6 +214,8 @@ def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:
         kind = kind.value_type
     inner = [kind.field(i) for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     name = prefix + field.name
+    if members_of(name):
+        return list(members_of(name))
     return [name, *(found for each in inner for found in _names_in(each, name + "."))]
 
 

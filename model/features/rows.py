@@ -11,9 +11,12 @@ from trilith.model.arrow import is_list, lists_of, take
 from trilith.model.errors import FeatureError
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.numbers import numbers_of
+from trilith.model.packed import members_of
 from trilith.model.values import identifiers, python_value
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     import pyarrow as pa
 
     from trilith.base.arrays import I64, Bool
@@ -40,7 +43,8 @@ class Rejection(NamedTuple):
     def reason(self) -> str:
         """The reason as a string. It omits the value, so that equal reasons can be counted."""
         subject = _SUBJECTS.get(self.feature, f"feature {self.feature!r}:")
-        return f"{subject} {self.column!r} {self.problem}"
+        column = "the packed column" if members_of(self.column) else repr(self.column)
+        return f"{subject} {column} {self.problem}"
 
     @property
     def is_missing(self) -> bool:
@@ -78,6 +82,11 @@ class InputRows:
         other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
         other._numbers = self._numbers
         return other
+
+    @property
+    def names(self) -> Iterable[str]:
+        """The names of the columns, except the shared ones."""
+        return self._index
 
     def __contains__(self, column: str) -> bool:
         return column in self._index

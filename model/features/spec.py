@@ -97,7 +97,7 @@ class FeatureSpec:
                     f"slot {feature.slot} is in table {table!r} for {first!r} and in "
                     f"{feature.table!r} here; a slot belongs to one table",
                 )
-        for name, rows in self._held_rows.items():
+        for name, rows in self.held_rows.items():
             feature = by_name[name]
             if isinstance(feature, FidFeature):
                 feature.extract(rows, {})
@@ -122,7 +122,7 @@ class FeatureSpec:
         return tuple(dict.fromkeys(raw for name in read for raw in of.get(name, (name,))))
 
     @cached_property
-    def _held_rows(self) -> Mapping[str, InputRows]:
+    def held_rows(self) -> Mapping[str, InputRows]:
         """A one-row input for each feature that has a fixed value at inference (`in_requests`)."""
         of = {one.name: one.columns[0] for one in self.features if one.name in self.held}
         return {
@@ -157,7 +157,8 @@ class FeatureSpec:
     @property
     def logged(self) -> tuple[str, ...]:
         """The names of the optional columns that hold the stateful feature values logged at serving time."""
-        return (*logged_statistic_columns(self.statistics), *self.served_columns)
+        packed = () if self.statistics is None else (self.statistics.column,)
+        return (*packed, *logged_statistic_columns(self.statistics), *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
@@ -270,7 +271,7 @@ class FeatureSpec:
                 if rows is not None and given is not None:
                     for kind, failed in computed.failed(given).items():
                         rows.reject(failed, SUBJECT, computed.failures, f"raised {kind}")
-        held = self._held_rows if requested else {}
+        held = self.held_rows if requested else {}
         done: dict[str, FidColumn] = {}
         for feature in self.in_dependency_order:
             shared_rows = held.get(feature.name, once)
@@ -289,7 +290,7 @@ class FeatureSpec:
         numbers = self.dense
         if self.statistics is not None:
             names = {*columns.schema.names, *(() if shared is None else shared.schema.names)}
-            # Statistics are many, and only impression logs hold their values.
+            # Statistics are many, and records rarely give them one by one.
             if names.isdisjoint(self.statistics.names):
                 numbers = numbers[: len(numbers) - self.layout.counted]
                 self.statistics.within(dense).fill(np.nan)
@@ -300,6 +301,8 @@ class FeatureSpec:
             if max_ids is not None:
                 number.check_request(rows)
             dense[:, span if number.is_vector else span.start] = number.extract(rows)
+        if self.statistics is not None:
+            self.statistics.read_logged(each, self.statistics.within(dense))
         rejections = each.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])

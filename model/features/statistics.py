@@ -14,11 +14,13 @@ import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import Duration, Name, Text, key, section
+from trilith.model.arrow import nulls
 from trilith.model.features.enricher import Enriched, Enricher, Keys
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.kernels import counters as counter_kernels
 from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
+from trilith.model.packed import members_of, pack, packed_name, unpack
 from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.ps.merge_rules import words_of
@@ -226,7 +228,30 @@ class Statistics(Enricher):
         return out
 
     def logged(self, batch: Batch) -> Mapping[str, Any]:
-        return dict(zip(self.names, self.within(batch.dense).T.copy(), strict=True))
+        return {self.column: pack(self.within(batch.dense))}
+
+    def read_logged(self, rows: InputRows, out: F32) -> None:
+        """Copy the values in the rows' packed columns to `out` (float32[n, k]), and reject invalid rows.
+
+        Another model may have logged other statistics, of which those that both models use are copied.
+        """
+        for name in rows.names:
+            members = members_of(name)
+            if not members or not rows.says(name):
+                continue
+            column = rows.column(SUBJECT, name)
+            values, is_valid = unpack(column, len(members))
+            is_bad = ~is_valid & ~nulls(column)
+            if np.isinf(values).any():
+                is_bad[is_valid] = np.isinf(values).any(axis=1)
+            if is_bad.any():
+                rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
+            if name == self.column:
+                out[is_valid] = values
+            else:
+                own = [at for at, one in enumerate(self.names) if one in members]
+                theirs = [members.index(self.names[at]) for at in own]
+                out[np.ix_(np.flatnonzero(is_valid), own)] = values[:, theirs]
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch unchanged, because feature extraction already read the logged count features."""
@@ -286,6 +311,11 @@ class Statistics(Enricher):
         return tuple(one.name for one in self.inputs)
 
     @cached_property
+    def column(self) -> str:
+        """The name of the packed column in which impressions carry these statistics."""
+        return packed_name(self.names)
+
+    @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         # The kernel is fastest if the counts and rates of one window are adjacent.
@@ -318,7 +348,7 @@ class Statistics(Enricher):
 
 
 def logged_statistic_columns(statistics: Statistics | None) -> tuple[str, ...]:
-    """Return the names of the optional record columns that hold logged statistics."""
+    """Return the names of the optional columns that give one statistic each."""
     return () if statistics is None else statistics.names
 
 

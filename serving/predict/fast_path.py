@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.rpc.undecodable import decoded
-from trilith.model.batch import FidColumn
-from trilith.model.features import DenseFeature
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.features import DenseFeature, FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
 from trilith.model.missing import USUAL_MISSING
@@ -23,41 +24,22 @@ from trilith.model.time_units import is_wrong_unit
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
 from trilith.serving.kernels.ids import REJECTED, UNUSUAL, read_features, read_few_features
+from trilith.serving.predict.cells import WireRequest
 from trilith.serving.requests import packed_request
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F32, F64, I64, U8, U64
-    from trilith.model.features import FeatureSpec
+    from trilith.model.features import FeatureLayout, FeatureSpec
 
 _MISSING = np.uint64(MISSING_IDENTITY)
 
 
-class WireRequest(NamedTuple):
-    """A valid PredictRequest parsed into arrays. read_features() describes `order`, `shared` and `fids`."""
-
-    body: bytes
-    size: int
-    model: str
-    request_id: str
-    event_ts_us: int | None
-    kinds: U8
-    words: I64
-    origins: U8
-    order: I64
-    shared: int
-    fids: U64
-
-    def message(self) -> pb.PredictRequest:
-        """Decode the request into a regular protobuf message."""
-        return pb.PredictRequest.FromString(self.body)
-
-
 class RequestFeatures(NamedTuple):
-    """The features of a request's n candidates, with one feature ID per field.
+    """The features of a request's n candidates.
 
-    order: The field numbers. The first `shared` fields are context, common to all candidates.
+    order: The numbers of the single-valued fields. The first `shared` are context, common to all candidates.
     fids: One uint64 ID per context field, then n per other field. numbers: Dense inputs, float32[n, width].
     """
 
@@ -66,6 +48,19 @@ class RequestFeatures(NamedTuple):
     shared: int
     fids: U64
     numbers: F32
+    event_ts_us: int
+
+    def batch(self, layout: FeatureLayout) -> Batch:
+        """Expand the features to one example per candidate. Multi-valued fields are empty."""
+        size = self.size
+        shared = np.repeat(self.fids[: self.shared], size)
+        rows = np.concatenate([shared, self.fids[self.shared :]]).reshape(-1, size)
+        found = dict(zip(self.order.tolist(), rows, strict=True))
+        columns = {
+            field.name: FidColumn(found[at]) if at in found else FidColumn.empty(size)
+            for at, field in enumerate(layout.fields)
+        }
+        return Batch(size, columns, self.numbers, np.full(size, self.event_ts_us, np.int64))
 
     def ids(self, number: int) -> U64:
         """Return the feature IDs of field `number`: one ID for a context field, or else one per candidate."""
@@ -91,13 +86,17 @@ class FastPathReader:
 
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
-        """Return whether the fast path applies: single-valued, plain features in a single table."""
+        """Return whether requests to a model with these features can consist of single, plain values."""
+        several = {one.name for one in spec.given if one.has_many}
         return (
             not spec.computed
-            and not spec.held
             and spec.missing == USUAL_MISSING
-            and len(spec.tables) == 1
-            and not any(one.reads == "values" or one.is_remembered for one in spec.given)
+            and all(
+                one.is_remembered and not one.is_required and one.name not in spec.held
+                if one.reads == "values"
+                else several.isdisjoint(one.members)
+                for one in spec.given
+            )
         )
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
@@ -106,7 +105,7 @@ class FastPathReader:
 
     def rehearsals(self) -> list[bytes]:
         """Return warm-up requests that together exercise every kernel of the fast path."""
-        columns = self._features.columns
+        columns = self._features.scalar_columns
         many = min(BRIEF + 1, self._max_candidates)
         if self._max_ids is not None:
             many = max(1, min(many, self._max_ids // self._fields))
@@ -164,6 +163,7 @@ class FastPathReader:
             body[found[wire.MODEL] : found[wire.MODEL + 1]].decode(),
             body[found[wire.REQUEST_ID] : found[wire.REQUEST_ID + 1]].decode(),
             found[wire.TIME] if found[wire.HAS_TIME] else None,
+            self._features.columns,
             kinds,
             words,
             origins,
@@ -188,33 +188,46 @@ class _Features:
         self.columns = spec.columns
         self._at = {name: at for at, name in enumerate(self.columns)}
         fields = {field.name: number for number, field in enumerate(spec.layout.fields)}
-        plain = [one for one in spec.with_fids if one.reads == "id"]
+        varying = [one for one in spec.given if one.reads != "values" and one.name not in spec.held]
+        plain = [one for one in spec.with_fids if one.reads == "id" and one.name not in spec.held]
         self.plain = _Plain(
             np.array([self._at[column] for one in plain for column in one.columns], np.int64),
             np.array([slot_prefix(one.name, one.slot) for one in plain], np.uint64),
             aliases(spec.missing),
         )
         self._numbers = np.array([fields[one.name] for one in plain], np.int64)
-        self._others = [one for one in spec.in_dependency_order if one.reads != "id"]
-        self._dense = [one for one in spec.given if isinstance(one, DenseFeature)]
-        self._width = spec.dense_width
-        read = dict.fromkeys(name for one in (*self._others, *self._dense) for name in one.columns)
+        names = {one.name for one in varying}
+        self._others = [f for f in spec.in_dependency_order if f.reads != "id" and f.name in names]
+        self._dense = [
+            (spec.layout.spans[one.name].start, one)
+            for one in varying
+            if isinstance(one, DenseFeature)
+        ]
+        # Lists and vectors are filled in from stored state, unless a request gives them.
+        listed = {name for one in spec.given if one.reads == "values" for name in one.columns}
+        self._listed = [self._at[name] for name in listed]
+        self.scalar_columns = [name for name in self.columns if name not in listed]
+        self._held, self._unknown = _constants(spec, names)
+        varying = [*self._others, *(one for _, one in self._dense)]
+        read = dict.fromkeys(name for one in varying for name in one.columns)
         self._read = [(name, self._at[name]) for name in read]
         self._fields = fields
 
     def extract(self, request: WireRequest, event_ts_us: int) -> RequestFeatures | None:
         size, shared = request.size, request.shared
-        if shared == UNUSUAL:
+        if shared == UNUSUAL or (self._listed and request.origins[self._listed].any()):
             return None
+        numbers = np.empty((size, len(self._unknown)), np.float32)
+        numbers[:] = self._unknown
         found = RequestFeatures(
             size,
             self._numbers[request.order],
             shared,
             request.fids[: shared + (len(self._numbers) - shared) * size],
-            # The trailing statistics are filled in later.
-            np.full((size, self._width), np.nan, np.float32),
+            numbers,
+            event_ts_us,
         )
-        if not self._others and not self._dense:
+        if not self._others and not self._dense and not self._held:
             return found
         return self._with_others(found, request, event_ts_us)
 
@@ -227,7 +240,7 @@ class _Features:
         origins = request.origins.tolist()
         own = {name for name, at in self._read if origins[at] == wire.CANDIDATES}
         once, each = (_CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size))
-        for at, number in enumerate(self._dense):
+        for at, number in self._dense:
             rows = once if own.isdisjoint(number.columns) else each
             found.numbers[:, at] = number.extract(rows)
         names = list(self._fields)
@@ -237,6 +250,7 @@ class _Features:
             names[number]: FidColumn(fids)
             for number, fids in zip(found.order.tolist(), (*firsts, *rest), strict=True)
         }
+        done |= self._held
         for feature in self._others:
             members = {name: done[name] for name in feature.members}
             is_shared = own.isdisjoint(feature.columns)
@@ -254,7 +268,21 @@ class _Features:
             sum(len(column.fids) == 1 for _, column in ordered),
             np.concatenate([column.fids for _, column in ordered]),
             found.numbers,
+            event_ts_us,
         )
+
+
+def _constants(spec: FeatureSpec, varying: Collection[str]) -> tuple[dict[str, FidColumn], F32]:
+    """Return the IDs and the dense inputs that are the same in all requests. Other inputs are NaN."""
+    nothing = pa.RecordBatch.from_pydict({name: pa.nulls(1) for name in ("\0", *spec.columns)})
+    ids, numbers = {}, np.full(spec.dense_width, np.nan, np.float32)
+    for one in (one for one in spec.given if one.name not in varying):
+        rows = spec.held_rows.get(one.name) or InputRows(nothing, np.zeros(1, np.int64))
+        if isinstance(one, DenseFeature):
+            numbers[spec.layout.spans[one.name]] = one.extract(rows).reshape(-1)
+        elif isinstance(one, FidFeature) and not one.has_many:
+            ids[one.name] = one.extract(rows, {})
+    return ids, numbers
 
 
 def _repeated(column: FidColumn, size: int) -> FidColumn:

@@ -82,6 +82,8 @@ class Predictor:
         self._clock = clock
         self._idle: list[tuple[Model, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
+        # Whether features that all candidates share can stay unexpanded (model.candidates).
+        self._is_flat = len(spec.tables) == 1 and not any(one.is_remembered for one in spec.given)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
         keys = {name for one in spec.enrichers for name in one.key_features}
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
@@ -201,7 +203,9 @@ class Predictor:
     def with_known(self, found: Prediction, batch: Batch) -> Prediction:
         """Attach the batch's stateful feature values to a prediction, for the impression log."""
         return (
-            replace(found, known=ServedFeatures(self.spec, batch)) if self.spec.is_live else found
+            replace(found, known=ServedFeatures(self.spec, batch.columns, batch.dense))
+            if self.spec.is_live
+            else found
         )
 
     def predict_batch(self, batch: Batch) -> Prediction:
@@ -224,7 +228,10 @@ class Predictor:
 
     def predict_features(self, features: RequestFeatures) -> Prediction:
         """Score the candidates of a request parsed by the fast path. Raises like predict_batch()."""
-        table = self._table
+        if not self._is_flat:
+            batch = self.completed(features.batch(self.spec.layout))
+            return self.with_known(self.predict_batch(batch), batch)
+        table, known = self._table, None
         tools = self._take_tools()
         try:
             model, lookups = tools
@@ -236,6 +243,7 @@ class Predictor:
                 now_us = weights.version.newest_event_ts_us
                 examples = Examples(batch, lookups, now_us=now_us, is_scratch=True)
                 self.spec.enrichment.run(examples, self.pull)
+                known = ServedFeatures(self.spec, {}, features.numbers)
             candidates = Candidates(
                 self.spec.layout,
                 features.size,
@@ -247,11 +255,13 @@ class Predictor:
                 features.numbers,
                 weights.dense,
             )
-            return self._prediction(model, forward_candidates(model, candidates), weights)
+            return self._prediction(model, forward_candidates(model, candidates), weights, known)
         finally:
             self._idle.append(tools)
 
-    def _prediction(self, model: Model, logits: F32, weights: ModelWeights) -> Prediction:
+    def _prediction(
+        self, model: Model, logits: F32, weights: ModelWeights, known: ServedFeatures | None = None
+    ) -> Prediction:
         """Convert logits (float32[n] or [n, heads]) to a Prediction."""
         loss = loss_of(model)
         found = finite_predictions(loss, logits)
@@ -265,6 +275,7 @@ class Predictor:
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             unknown_fids=weights.unknown,
             model=self.name,
+            known=known,
         )
 
     def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:

@@ -60,6 +60,10 @@ class Query:
     def size(self) -> int:
         return self.candidates.num_rows
 
+    def sizes(self) -> tuple[int, int]:
+        """Return the number of bytes in the context, and in all candidates."""
+        return self.context.get_total_buffer_size(), self.candidates.get_total_buffer_size()
+
 
 @dataclass(frozen=True, slots=True)
 class QueryRules:

@@ -19,7 +19,8 @@ from trilith.serving.errors import (
     WrongModelError,
 )
 from trilith.serving.exploration.messages import explore_of
-from trilith.serving.predict.fast_path import FastPathReader, WireRequest
+from trilith.serving.predict.cells import WireRequest
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
 from trilith.serving.predict.query import read_query, rules_of
 from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
@@ -166,7 +167,7 @@ class ModelHandlers:
             return False
         found = None
         for body in self._direct.rehearsals()[:most]:
-            found = self._predict_directly(self._direct.decode(body))
+            found = self._predict_directly(self._direct.decode(body), self._clock.now_us())
             if found is not None:
                 self._write(found, "")
         return found is not None
@@ -198,9 +199,13 @@ class ModelHandlers:
         self._check_predicts(request.model)
         self._take_turn(request.model, caller, self.turns)
         try:
-            found = self._predict_directly(request)
-            if found is None:
-                query = self._query(request)
+            now_us = self._clock.now_us()
+            found = self._predict_directly(request, now_us)
+            query: Query | WireRequest
+            if found is not None and isinstance(request, WireRequest):
+                query = request
+            else:
+                query = self._query(request, now_us)
                 if isinstance(request, pb.PredictRequest) and request.HasField("explore"):
                     # The request ID seeds the random choice, so a retry gets the same response.
                     request_id = request_id or self._new_id()
@@ -208,8 +213,10 @@ class ModelHandlers:
                     found = self._predictor.explore(query, explore, request_id)
                 else:
                     found = self._predictor.predict(query)
-                if self._impressions is not None:
-                    request_id = self._impressions.offer(query, found, request_id, caller)
+            if self._impressions is not None:
+                if isinstance(query, WireRequest) and query.event_ts_us is None:
+                    query = query._replace(event_ts_us=now_us)
+                request_id = self._impressions.offer(query, found, request_id, caller)
         finally:
             self.turns.release()
         self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
@@ -217,20 +224,19 @@ class ModelHandlers:
             self._answers.inc()
         return self._write(found, request_id)
 
-    def _predict_directly(self, request: WireRequest | pb.PredictRequest) -> Prediction | None:
+    def _predict_directly(
+        self, request: WireRequest | pb.PredictRequest, now_us: int
+    ) -> Prediction | None:
         """Predict on the fast path, or return None if the request needs the general path."""
         if self._direct is None or not isinstance(request, WireRequest):
             return None
-        if self._impressions is not None:
-            return None  # impressions need the query's columns
-        event_ts_us = request.event_ts_us
-        event_ts_us = self._clock.now_us() if event_ts_us is None else event_ts_us
+        event_ts_us = now_us if request.event_ts_us is None else request.event_ts_us
         features = self._direct.features(request, event_ts_us)
         return None if features is None else self._predictor.predict_features(features)
 
-    def _query(self, request: WireRequest | pb.PredictRequest) -> Query:
+    def _query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
         message = request.message() if isinstance(request, WireRequest) else request
-        return read_query(message, self._rules, self._clock.now_us())
+        return read_query(message, self._rules, now_us)
 
     def _recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         self._check_model(request.model)
@@ -267,7 +273,8 @@ class ModelHandlers:
         try:
             self._take_turn(request.model, caller, self._explaining)
             try:
-                found = self._predictor.explain(self._query(request), request.label)
+                query = self._query(request, self._clock.now_us())
+                found = self._predictor.explain(query, request.label)
             finally:
                 self._explaining.release()
         finally:

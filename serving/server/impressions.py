@@ -20,16 +20,20 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.arrow import take
-from trilith.model.assemble import concatenated, select
+from trilith.model.packed import members_of
 from trilith.serving.errors import TooLateError
+from trilith.serving.predict.cells import WireRequest, columns_of
+from trilith.serving.predict.query import Query
+from trilith.serving.prediction import ServedFeatures
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from trilith.base.arrays import I64
     from trilith.base.clock import Clock
+    from trilith.model.arrow import Column
     from trilith.serving.config import ImpressionSettings
-    from trilith.serving.predict.query import Query
     from trilith.serving.prediction import Prediction
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.metrics import ServingMetrics
@@ -52,6 +56,8 @@ _MOST_WAITING, _MOST_BYTES = 20_000, 256 << 20
 _LONGEST_BYTES = 256 << 10
 # The number of requests written per batch, and how long to wait for a batch to fill.
 _AT_ONCE, _GATHER_S = 2_000, 0.02
+# Every stage after this one has a cost per batch, so a batch of this many requests makes the next wait longer.
+_BUSY, _BUSY_GATHER_S = 4, 0.1
 # How long shutdown waits for queued impressions.
 _CLOSE_S = 5.0
 # How often responses that wait for a receipt are checked for their timeout.
@@ -68,7 +74,7 @@ class ImpressionSink:
 
 class _Responded(NamedTuple):
     request_id: str
-    query: Query
+    query: Query | WireRequest
     prediction: Prediction
     size: int  # approximate bytes of its records
 
@@ -102,7 +108,9 @@ class ImpressionLog:
         self._thread = threading.Thread(target=self._run, name="impressions", daemon=True)
         self._thread.start()
 
-    def offer(self, query: Query, prediction: Prediction, request_id: str, caller: Caller) -> str:
+    def offer(
+        self, query: Query | WireRequest, prediction: Prediction, request_id: str, caller: Caller
+    ) -> str:
         """Queue a response's shown candidates for logging, subject to sampling, and return the request ID.
 
         Raises TooLateError if the client has stopped waiting, so that no response is sent without being
@@ -117,10 +125,10 @@ class ImpressionLog:
             self._metrics.impressions_unused.inc(self._shown(query, prediction))
             raise TooLateError
         receipt = _receipt_of(caller)
-        candidates = query.candidates.get_total_buffer_size()
+        context, candidates = query.sizes()
         if prediction.known is not None:
             candidates += prediction.known.nbytes
-        context = query.context.get_total_buffer_size() + len(request_id)
+        context += len(request_id)
         size = candidates + context * shown
         is_too_much = candidates // query.size + context > _LONGEST_BYTES
         with self._counting:
@@ -136,7 +144,8 @@ class ImpressionLog:
         if is_too_much:
             self._metrics.impressions_dropped.inc(query.size)
             return request_id
-        self._there.set()
+        if not self._there.is_set():
+            self._there.set()
         return request_id
 
     def take_receipts(self, used: Iterable[str], unused: Iterable[str]) -> None:
@@ -159,7 +168,7 @@ class ImpressionLog:
         share = self._settings.sample
         return share >= 1.0 or xxhash.xxh3_64_intdigest(request_id.encode()) < share * 2.0**64
 
-    def _shown(self, query: Query, prediction: Prediction) -> int:
+    def _shown(self, query: Query | WireRequest, prediction: Prediction) -> int:
         if prediction.slate is not None:
             return len(prediction.slate.candidates)
         return min(query.size, self._settings.top or query.size)
@@ -186,13 +195,18 @@ class ImpressionLog:
                 self._metrics.impressions_unconfirmed.inc(self._shown(one.query, one.prediction))
 
     def _run(self) -> None:
+        is_busy = False
         while self._waiting or self._held or not self._closed.is_set():
-            self._there.wait(_POLL_S if self._held else None)
-            self._closed.wait(_GATHER_S)
+            if not self._waiting:
+                self._there.wait(_POLL_S if self._held else None)
+            self._closed.wait(_BUSY_GATHER_S if is_busy else _GATHER_S)
             self._there.clear()
             self._release_overdue()
-            while self._waiting:
-                count = min(len(self._waiting), _AT_ONCE)
+            left = len(self._waiting)
+            is_busy = left >= _BUSY
+            while left:
+                count = min(left, _AT_ONCE)
+                left -= count
                 responded = [self._waiting.popleft() for _ in range(count)]
                 self._write_all(responded)
                 with self._counting:
@@ -234,7 +248,11 @@ def impressions(
     for one in responded:
         explores, known = one.prediction.slate is not None, one.prediction.known
         features = None if known is None else id(known.spec)
-        alike[one.query.context.schema, one.query.candidates.schema, explores, features].append(one)
+        query = one.query
+        if isinstance(query, WireRequest):
+            alike[query.columns, features].append(one)
+        else:
+            alike[query.context.schema, query.candidates.schema, explores, features].append(one)
     for several in alike.values():
         yield _batch(several, settings)
 
@@ -251,27 +269,19 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
-        is_ordered = np.array([one.query.is_ordered for one in responded])[requests]
-        order = np.lexsort((np.where(is_ordered, 0, -scores), requests))
+        is_ordered = [isinstance(one.query, Query) and one.query.is_ordered for one in responded]
+        order = np.lexsort((np.where(np.array(is_ordered)[requests], 0, -scores), requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
             order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]
         of = requests[order]
-    columns: dict[str, Any] = {}
-    for parts, rows in (
-        ([one.query.context for one in responded], of),
-        ([one.query.candidates for one in responded], order),
-    ):
-        whole = pa.Table.from_batches(parts)
-        for name in whole.column_names:
-            column = whole.column(name)
-            if not pt.is_null(column.type):
-                columns[name] = take(column.combine_chunks(), rows)
+    columns: dict[str, Any] = _given([one.query for one in responded], of, order, firsts)
     known = [one.prediction.known for one in responded if one.prediction.known is not None]
     if known:
         # Log the values that the model saw, which were computed over all candidates, shown or not.
-        shown = select(concatenated([one.batch for one in known]), order)
-        columns |= known[0]._replace(batch=shown).columns()
+        served = ServedFeatures.selected(known, order).columns()
+        replaced = {member for name in served for member in members_of(name)}
+        columns = {name: one for name, one in columns.items() if name not in replaced} | served
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
         REQUEST: take(pa.array([one.request_id for one in responded]), of),
@@ -296,6 +306,23 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         # A timestamp is valid whatever the job's event_time.unit or format is.
         mine[settings.time_column] = pa.array(mine[SHOWN_AT], pa.timestamp("us", "UTC"))
     return pa.RecordBatch.from_pydict({**columns, **mine})
+
+
+def _given(
+    queries: Sequence[Query | WireRequest], of: I64, order: I64, firsts: I64
+) -> dict[str, Column]:
+    """Return the values that the requests gave, for the candidates `order` of the requests `of`."""
+    if parsed := [one for one in queries if isinstance(one, WireRequest)]:
+        return columns_of(parsed, of, order - firsts[of])
+    own = [one for one in queries if isinstance(one, Query)]
+    columns = {}
+    for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):
+        whole = pa.Table.from_batches(parts)
+        for name in whole.column_names:
+            column = whole.column(name)
+            if not pt.is_null(column.type):
+                columns[name] = take(column.combine_chunks(), rows)
+    return columns
 
 
 def _reported(prediction: Prediction) -> str:

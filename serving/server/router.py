@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.serving.predict.fast_path import WireRequest
+from trilith.serving.predict.cells import WireRequest
 from trilith.serving.recommend.sourced import SourcedRecommender
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit
 

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from tests.e2e.shop import FIRST_S, described, query, records, stored, train
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.app import app
+from trilith.model.packed import unpacked
 
 STRANGERS = [
     {"user": "nobody", **described(9_999), "tags": "z| a", "age": 1e6},
@@ -51,9 +52,8 @@ def check_export(job) -> None:
     predictor, examples = stored(job).predictor(SystemClock()), [*records(40), *STRANGERS]
     response = predictor.predict(query(predictor, {}, examples))
     known = {} if response.known is None else response.known.columns()
-    filled_in = pa.table(
-        {**known, "event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
-    ).to_pylist()
+    times = {"event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
+    filled_in = unpacked(pa.record_batch(known | times)).to_pylist()
     predict = exported_predict(job)
     examples = [one | more for one, more in zip(examples, filled_in, strict=True)]
     expected = np.stack([*response.heads.values()] or [response.probabilities], axis=1)

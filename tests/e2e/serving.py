@@ -14,6 +14,7 @@ from trilith.base.rpc.tokens import first_of
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.warmup import warm_up
 from trilith.serving.client import PredictClient
+from trilith.serving.predict import predictor
 from trilith.serving.predict.predictor import Predictor
 
 if TYPE_CHECKING:
@@ -51,14 +52,24 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
     responded: list[Batch] = []
     predict_batch = Predictor.predict_batch
 
-    def watch(self: Predictor, batch: Batch) -> Prediction:
+    forward_candidates = predictor.forward_candidates
+
+    def record(batch: Batch) -> None:
         # A server tries its model out while it answers the first requests.
         if all(
             frame.f_code.co_name != "warm_up_model"
             for frame, _ in traceback.walk_stack(inspect.currentframe())
         ):
             responded.append(batch)
+
+    def watch(self: Predictor, batch: Batch) -> Prediction:
+        record(batch)
         return predict_batch(self, batch)
 
+    def watch_candidates(model, candidates):
+        record(candidates.inputs().batch)
+        return forward_candidates(model, candidates)
+
+    patch.setattr(predictor, "forward_candidates", watch_candidates)
     patch.setattr(Predictor, "predict_batch", watch)
     return responded

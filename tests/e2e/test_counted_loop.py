@@ -31,7 +31,6 @@ from trilith.worker.enrichment import EnrichingLearner
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.model.batch import Batch
     from trilith.serving.prediction import Prediction
     from trilith.worker.learners import Learner, Ready
 
@@ -112,7 +111,9 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
                 pause.wait(0.002)
             events.flush()
             wait_learned(len(served))
-    source = LogSource(tmp_path / "events" / "impressions", follow=False)
+    source = LogSource(
+        tmp_path / "events" / "impressions", ["request_id", "item", *names], follow=False
+    )
     logged = {
         (row["request_id"], row["item"]): np.array(
             [row[name] for name in names], np.float32
@@ -132,13 +133,13 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     predictors: list[Predictor] = []
-    predict_batch = Predictor.predict_batch
+    predict_features = Predictor.predict_features
 
-    def watch(self: Predictor, batch: Batch) -> Prediction:
+    def watch(self: Predictor, features) -> Prediction:
         predictors.append(self)
-        return predict_batch(self, batch)
+        return predict_features(self, features)
 
-    monkeypatch.setattr(Predictor, "predict_batch", watch)
+    monkeypatch.setattr(Predictor, "predict_features", watch)
     join = {"labels": {"click": {"window": "1h"}}}
     with looping(tmp_path, statistics="auto", join=join) as (run, _):
         assert run.events_address is not None

@@ -19,7 +19,8 @@ from trilith.ingest.joiner.keys import keys_of
 from trilith.model.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
 from trilith.model.fids import fid
-from trilith.serving.predict.fast_path import FastPathReader, WireRequest
+from trilith.serving.predict.cells import WireRequest
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request

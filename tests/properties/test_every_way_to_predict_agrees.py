@@ -20,6 +20,7 @@ from tests.more import more
 from tests.seeds import seed_of
 from tests.web import Web
 from trilith.base.clock import SystemClock
+from trilith.model.packed import unpacked
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
@@ -241,7 +242,7 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
                 "event_ts_us": [at_us] * len(candidates),
                 **(known.columns() if known else {}),
             }
-            each = zip(candidates, pa.table(logged).to_pylist(), strict=True)
+            each = zip(candidates, unpacked(pa.record_batch(logged)).to_pylist(), strict=True)
             found["ONNX"].append(onnx([context | one | filled_in for one, filled_in in each]))
             if slate in slates[:4]:
                 at = rng.randrange(len(candidates))

@@ -7,6 +7,7 @@ import random
 from dataclasses import replace
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from tests.cluster.recipes import rows, run
@@ -15,6 +16,7 @@ from tests.e2e.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.base.clock import SystemClock
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
+from trilith.model.packed import unpacked
 from trilith.serving.config import RecommendSettings
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.recommend.recommender import Recommender
@@ -144,7 +146,8 @@ def test_recommended_items_are_scored_as_the_slate_that_they_form(predictor) -> 
     assert len(expected) == 5
     assert expected == sorted(expected, reverse=True)
     np.testing.assert_allclose(best.prediction.probabilities, expected, atol=1e-6)
-    assert best.prediction.known.columns()["view count size"].tolist() == [5] * 5
+    logged = unpacked(pa.record_batch(best.prediction.known.columns()))
+    assert logged["view count size"].to_pylist() == [5] * 5
 
 
 def test_an_item_is_explained_within_its_slate(job, predictor, monkeypatch) -> None:

@@ -30,7 +30,8 @@ from trilith.ps.optimizers import Sgd
 from trilith.ps.table import TableSpec
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
-from trilith.serving.predict.fast_path import FastPathReader, WireRequest
+from trilith.serving.predict.cells import WireRequest
+from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.replica.replica import Replica

@@ -1,0 +1,110 @@
+"""Requests as tables of cells, which kernels parse from their bytes, and their conversion to Arrow columns."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.canonical import text_of
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.kernels import wire
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import I64, U8, U64
+    from trilith.model.arrow import Column
+
+_LOW_HALF = 0xFFFFFFFF
+
+
+class WireRequest(NamedTuple):
+    """A valid PredictRequest parsed into arrays. serving.kernels describes the fields after `columns`."""
+
+    body: bytes
+    size: int
+    model: str
+    request_id: str
+    event_ts_us: int | None
+    columns: tuple[str, ...]
+    kinds: U8
+    words: I64
+    origins: U8
+    order: I64
+    shared: int
+    fids: U64
+
+    def message(self) -> pb.PredictRequest:
+        """Decode the request into a regular protobuf message."""
+        return pb.PredictRequest.FromString(self.body)
+
+    def sizes(self) -> tuple[int, int]:
+        """Return the approximate number of bytes in the context, and in all candidates."""
+        firsts = slice(None, None, self.size)
+        cells = zip(
+            self.origins.tolist(),
+            self.kinds[firsts].tolist(),
+            self.words[firsts].tolist(),
+            strict=True,
+        )
+        context = sum(
+            (word & _LOW_HALF) - (word >> 32) if kind == wire.TEXT else self.words.itemsize
+            for origin, kind, word in cells
+            if origin == wire.CONTEXT
+        )
+        return context, max(0, len(self.body) - context) + self.words.nbytes + self.fids.nbytes
+
+
+def columns_of(requests: Sequence[WireRequest], of: I64, candidates: I64) -> dict[str, Column]:
+    """Return the columns that have a value in some row. Row i is candidates[i] of requests[of[i]].
+
+    The requests must have the same `columns`.
+    """
+    kinds = np.concatenate([one.kinds for one in requests])
+    words = np.concatenate([one.words for one in requests])
+    origins = np.array([one.origins for one in requests])
+    sizes = np.array([one.size for one in requests])
+    firsts = (np.cumsum(sizes) - sizes) * origins.shape[1]
+    lengths = np.array([len(one.body) for one in requests])
+    body_starts = (np.cumsum(lengths) - lengths)[of]
+    bodies = np.frombuffer(b"".join([one.body for one in requests]), np.uint8)
+    found = {}
+    for at, name in enumerate(requests[0].columns):
+        if origins[:, at].any():
+            is_own = origins[:, at] == wire.CANDIDATES
+            cells = (firsts + at * sizes)[of] + candidates * is_own[of]
+            column = _column(kinds[cells], words[cells], bodies, body_starts)
+            if column is not None:
+                found[name] = column
+    return found
+
+
+def _column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | None:
+    """Convert cells to a typed column, or to None if all are empty. Mixed types become strings."""
+    counts = np.bincount(kinds, minlength=wire.TEXT + 1).tolist()
+    used = [kind for kind in (wire.INTEGER, wire.NUMBER, wire.TEXT) if counts[kind]]
+    typed = []
+    for kind in used:
+        is_empty = None if counts[kind] == len(kinds) else kinds != kind
+        if kind == wire.TEXT:
+            typed.append(_texts(np.where(kinds == kind, words, 0), is_empty, bodies, body_starts))
+        else:
+            values: Any = words if kind == wire.INTEGER else words.view(np.float64)
+            typed.append(pa.array(values, mask=is_empty))
+    if len(typed) <= 1:
+        return typed[0] if typed else None
+    rows = zip(*(one.to_pylist() for one in typed), strict=True)
+    given = (next((one for one in row if one is not None), None) for row in rows)
+    return pa.array([text_of(value) for value in given], pa.string())
+
+
+def _texts(words: I64, is_empty: Any, bodies: U8, body_starts: I64) -> Column:
+    begins = words >> 32
+    lengths = (words & _LOW_HALF) - begins
+    offsets = np.append(0, np.cumsum(lengths))
+    data = bodies[np.repeat(body_starts + begins - offsets[:-1], lengths) + np.arange(offsets[-1])]
+    is_valid = None if is_empty is None else pa.array(~is_empty).buffers()[1]
+    buffers: Any = [is_valid, pa.py_buffer(offsets.astype(np.int32).data), pa.py_buffer(data.data)]
+    return pa.Array.from_buffers(pa.string(), len(words), buffers)
