@@ -251,7 +251,7 @@ class Statistics(Enricher):
             else:
                 own = [at for at, one in enumerate(self.names) if one in members]
                 theirs = [members.index(self.names[at]) for at in own]
-                out[np.ix_(np.flatnonzero(is_valid), own)] = values[:, theirs]
+                out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch unchanged, because feature extraction already read the logged count features."""
