@@ -16,7 +16,6 @@ from trilith.job.document import ErrorLocations
 from trilith.job.job_columns import named_columns
 from trilith.job.join import MOST_PARTITIONS
 from trilith.job.live_sources import EmbeddedLogSource
-from trilith.job.open_kafka import check_registry, client_settings, registry_of
 from trilith.job.resolve_examples import update_rule
 
 if TYPE_CHECKING:
@@ -47,6 +46,8 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
             ("join",), "impressions, actions and examples share a stream; give each its own"
         )
     if section.kafka is not None:
+        from trilith.job.open_kafka import check_registry
+
         check_registry(section.kafka, errors, "join", "kafka")
     with errors.located_at("join"):
         return JoinSpec(
@@ -236,6 +237,7 @@ def _topics(
     from trilith.ingest.kafka.shared_topic import Share, SharedTopic
     from trilith.ingest.kafka.sink import KafkaSink
     from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+    from trilith.job.open_kafka import client_settings, registry_of
 
     kafka = section.kafka
     assert kafka is not None  # noqa: S101  # the caller has checked

@@ -9,13 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.events_service.served_log import ServedLogSource
 from trilith.ingest.kafka.payload import is_of_message
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import would_find
 from trilith.ingest.sources.followed_files import FollowedFiles
-from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.sources.missing_columns import missing_columns
 from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
 from trilith.ingest.sources.ordered import OrderedReader
@@ -26,15 +24,12 @@ from trilith.ingest.sources.synthetic import (
     WideStreamSpec,
     WideSyntheticClicks,
 )
-from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
-from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
 from trilith.ingest.stream.events import COUNTER
 from trilith.job.document import url_or_path
 from trilith.job.job_columns import reject_absent
 from trilith.job.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.open_events import events_address, events_section
-from trilith.job.open_kafka import open_kafka
 from trilith.job.open_reader import reader_of, reader_of_job
 from trilith.job.resolve_examples import event_time_of, label_of
 from trilith.job.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
@@ -44,8 +39,10 @@ from trilith.model.event_time import EventTimeSpec
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from trilith.ingest.events_service.served_log import ServedLogSource
     from trilith.ingest.sources.columnar import ColumnarReader
     from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.log_source import LogSource
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.sources.tables.lake_table import LakeTable
     from trilith.ingest.stream.events import EventChunk, Source
@@ -98,6 +95,8 @@ def open_source(
                     job, section, wanted, errors, also=also, follow=follow, events_at=events_at
                 )
             case KafkaSourceSection():
+                from trilith.job.open_kafka import open_kafka
+
                 both = [*wanted, *also, COUNTER]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)
@@ -143,6 +142,8 @@ def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
 
 def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
     """Open the source as a Delta or Iceberg table, or return None if it consists of plain files."""
+    from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
+
     if section.catalog is not None:
         return open_catalog_table(section.path, section.catalog)
     return open_table(path) or (None if section.follow else table_around(path, wanted))
@@ -157,6 +158,8 @@ def _open_table(
     also: Sequence[str],
 ) -> Source:
     """Open a Delta or Iceberg table as a source that reads the table's current data files."""
+    from trilith.ingest.sources.tables.source import TableSource
+
     if section.follow:
         errors.reject(
             ("source", "follow"),
@@ -253,10 +256,14 @@ def _open_log(
         or events is None
         or folder.parent != Path(os.path.normpath(events.folder))
     ):
+        from trilith.ingest.sources.log_source import LogSource
+
         source = LogSource(
             Path(path), names, follow=follow, begin=section.begin, skip_lost=skip_lost
         )
     else:
+        from trilith.ingest.events_service.served_log import ServedLogSource
+
         source = ServedLogSource(
             events_address(events, events_at),
             folder.name,

@@ -13,7 +13,6 @@ from trilith.job.definition import definition_of
 from trilith.job.document import ErrorLocations
 from trilith.job.feature_slots import feature_slots
 from trilith.job.features import FidFeatureSection
-from trilith.job.followed_model import followed_model
 from trilith.job.open_events import events_section
 from trilith.job.open_join import join_spec, open_join, streams_folder
 from trilith.job.open_stages import check_stages, open_staged
@@ -74,6 +73,7 @@ if TYPE_CHECKING:
     from trilith.model.served_scores import ServedScores
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.serving_record import ModelSource
+    from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.spec import MetricsSpec
 
 
@@ -169,13 +169,19 @@ def resolve(
         cluster=cluster,
         make_shards=model.make_shards,
         fit_model=fit_model,
-        follow_model=partial(followed_model, resolve=resolve, host=job),
+        follow_model=partial(_followed_model, host=job),
         definition=Definition(json.dumps(definition_of(job)), str(job.code_folder)),
         data_notes=partial(data_notes, job, examples, workers=workers),
     )
     if spread is not None:
         check_cluster(plan, errors)
     return with_delay_checked(plan, job, errors)
+
+
+def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
+    from trilith.job.followed_model import followed_model
+
+    return followed_model(source, resolve, host)
 
 
 def _model_plan(

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.job.base_models import StoredBases
 from trilith.job.defaults import Defaults
 from trilith.job.document import url_or_path
 from trilith.job.job_file import parse_job
@@ -19,6 +18,7 @@ from trilith.ps.store.serving_record import ModelSource
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.job.base_models import StoredBases
     from trilith.job.document import ErrorLocations
     from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
@@ -75,6 +75,8 @@ def bases_of(
             ("base", "job"),
             f"job {other.name} predicts something else: both jobs need a single label with the same loss",
         )
+    from trilith.job.base_models import StoredBases
+
     bases = StoredBases(plan, SystemClock(), section.look_every)
     with errors.located_at("base"):
         bases.snapshots()

@@ -13,7 +13,6 @@ from trilith.base.section import as_written
 from trilith.base.units import format_duration
 from trilith.job.defaults import Defaults
 from trilith.job.document import url_or_path
-from trilith.job.open_kafka import open_producer
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_access import LAST_PORT, access, host_and_port
 from trilith.job.resolve_examples import heads_of, unique_events
@@ -203,6 +202,8 @@ def impressions_topic(
     section, join = job.settings.serve.impressions, job.settings.join
     if section is None or join is None or join.kafka is None:
         return None
+    from trilith.job.open_kafka import open_producer
+
     return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
 
 

@@ -18,8 +18,6 @@ from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.connections import LeaderConnections
 from trilith.worker.frozen_model import FrozenModel
-from trilith.worker.guard.observation import ObservedColumns
-from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.heartbeat_thread import HeartbeatThread
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
@@ -99,13 +97,13 @@ class WorkerLoop:
         self._frozen = (
             None if frozen_s is None else FrozenModel(frozen_s, make_model(), layout, share)
         )
-        self._observer = (
-            None
-            if settings.guard is None
-            else StreamObserver(
-                ObservedColumns.of(layout, settings.metrics), settings.guard, clock.monotonic_s
-            )
-        )
+        self._observer = None
+        if settings.guard is not None:
+            from trilith.worker.guard.observation import ObservedColumns
+            from trilith.worker.guard.observer import StreamObserver
+
+            columns = ObservedColumns.of(layout, settings.metrics)
+            self._observer = StreamObserver(columns, settings.guard, clock.monotonic_s)
         self._connections = LeaderConnections(connect)
         self._heartbeats = HeartbeatThread(
             identity,

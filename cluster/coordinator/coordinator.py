@@ -10,7 +10,6 @@ from trilith.base.errors import JobBusyError, StoreError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.priority import run_behind_training
 from trilith.base.units import Routine
-from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.compatibility import Compatibility
 from trilith.cluster.coordinator.context import (
@@ -49,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
+    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.coordinator.warm_start import WarmStart
@@ -103,6 +103,8 @@ class Coordinator:
         start: WarmStart | None = None
         partitions = self._partitions = Partitions(plan.source, notify)
         if plan.store is not None:
+            from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+
             store = CheckpointStore(  # 1
                 plan.name,
                 plan.store,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.warm_start import plan_warm_start
 from trilith.job.plan import TrainedModel
 from trilith.model.features.vector import EncodedText
 from trilith.ps.features import describe_changes
@@ -63,6 +62,8 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
+        from trilith.cluster.coordinator.warm_start import plan_warm_start
+
         start = plan_warm_start(plan, plan.init_from, wanted.reset)
         return FittedPlan(start.plan, start.reported, start)
     if wanted.epoch is not None:

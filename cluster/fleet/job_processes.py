@@ -15,10 +15,6 @@ from trilith.ingest.stream.events import ReadFailures
 from trilith.job.resolve_delay import waiting_folder
 from trilith.job.stream import open_stream as stream_of_plan
 from trilith.model.retrieval_logs import retrieval_logs
-from trilith.serving.recommend.in_training import TrainingRecommender
-from trilith.serving.replica_process import ReplicaProcess
-from trilith.serving.server.impressions import ImpressionSink
-from trilith.serving.sharded.part import Part
 from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.loop import WorkerLoop
@@ -39,6 +35,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import ReplicaCoordination
+    from trilith.serving.recommend.in_training import TrainingRecommender
+    from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
     from trilith.worker.heartbeat import WorkerCoordination
@@ -113,6 +111,8 @@ def _make_recommender(plan: Plan) -> Callable[[], TrainingRecommender] | None:
     settings, features = plan.serve.recommend, plan.examples.features
     if settings is None or not plan.train.metrics.has_labels:
         return None
+    from trilith.serving.recommend.in_training import TrainingRecommender
+
     return partial(
         TrainingRecommender, features, plan.make_model, plan.shards, settings, SystemClock()
     )
@@ -143,6 +143,10 @@ def make_replica(
     access: The job's internal credentials, which are needed for sharded serving.
     impressions: Appends to the impressions stream. config: Overrides the job's server settings.
     """
+    from trilith.serving.replica_process import ReplicaProcess
+    from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.sharded.part import Part
+
     settings, parts = plan.serve.impressions, plan.serve.parts
     return ReplicaProcess(
         number,

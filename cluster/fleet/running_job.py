@@ -11,7 +11,6 @@ import xxhash
 from trilith.base.errors import PsError
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
-from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.pace import poll_s
 from trilith.cluster.coordinator.status import (
     replica_heartbeats,
@@ -59,9 +58,11 @@ class RunningJob:
         """Set up the services. `incidents` is the job's message log; `joining` returns the joiner's status."""
         self.coordinator = coordinator
         plan = coordinator.plan
-        self._guard = (
-            PublishingGuard(coordinator, plan.guard) if plan.guard and plan.serve.replicas else None
-        )
+        self._guard = None
+        if plan.guard and plan.serve.replicas:
+            from trilith.cluster.coordinator.operations.guard import PublishingGuard
+
+            self._guard = PublishingGuard(coordinator, plan.guard)
         self.target = JobTarget(coordinator, self._guard)
         self._incidents = incidents
         self._joining = joining

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
-from trilith.ps.net.access import DataAccess
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
@@ -229,6 +228,8 @@ class LocalFleet:
 
     def start_replicas(self, coordinator: Coordinator) -> None:
         """Start the replicas and wait a limited time for their first weights. Raises ServerStartError."""
+        from trilith.ps.net.access import DataAccess
+
         plan = coordinator.plan
         access = DataAccess.draw(self._clock, encrypt=False) if plan.serve.parts > 1 else None
         for number in range(self._replica_count):
