@@ -1,0 +1,29 @@
+"""Keep Python's garbage collector from slowing down a command's imports and its exit (ADR 0101)."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import sys
+
+
+def skip_needless_collections() -> None:
+    """Stop scanning the objects that imports create, and skip the collections at exit.
+
+    Modules create hundreds of thousands of objects that never become garbage. The collector would scan each of
+    them in every generation, and several more times at exit.
+    """
+    modules = 0
+
+    def promote_imported(phase: str, _: object) -> None:
+        nonlocal modules
+        if phase != "start" or modules == len(sys.modules):
+            return
+        modules = len(sys.modules)
+        if not gc.get_freeze_count():  # a fork server's objects must stay frozen
+            # Move all objects to the oldest generation, where a full collection still finds any garbage.
+            gc.freeze()
+            gc.unfreeze()
+
+    gc.callbacks.append(promote_imported)
+    atexit.register(gc.freeze)
