@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 import numpy as np
 import pyarrow as pa
@@ -137,6 +137,8 @@ class _ArrowPayload:
         self.columns = (*(columns or ()), *meta)
         self._columns = columns
         self._meta = meta
+        # The last message's projection. Threads that read other partitions may replace it at any time.
+        self._projection: _Projection | None = None
 
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
@@ -169,7 +171,9 @@ class _ArrowPayload:
                 # When resuming within a message, skip the rows that were already read.
                 records = records.slice(begin - at)
                 if records.num_rows:
-                    held.append(with_meta(records, self._meta, [message] * records.num_rows))
+                    if self._meta:
+                        records = with_meta(records, self._meta, [message] * records.num_rows)
+                    held.append(records)
                     offsets.append(np.arange(begin, begin + records.num_rows))
             begin = at + self.stride
             if sum(map(len, offsets)) >= DEFAULT_CHUNK_ROWS:
@@ -194,8 +198,36 @@ class _ArrowPayload:
         records.validate(full=True)
         if self._columns is None:
             return records
-        schema: Any = records.schema
-        return project(records, [locate(schema, name) for name in self._columns], self._columns)
+        projection = self._projection
+        if projection is None or not projection.schema.equals(records.schema):
+            projection = self._projection = _Projection(records.slice(0, 0), self._columns)
+        return projection.of(records)
+
+
+class _Projection:
+    """The selection of columns from messages of one schema. Locating them costs more than decoding does."""
+
+    def __init__(self, empty: pa.RecordBatch, names: Sequence[str]) -> None:
+        self.schema = schema = empty.schema
+        self._names = names
+        fields = list(cast("Any", schema))
+        self._paths = [locate(fields, name) for name in names]
+        self._stored = [schema.get_field_index(path[0]) for path in self._paths if path]
+        self._missing = [at for at, path in enumerate(self._paths) if path is None]
+        # Columns that need no conversion are selected in one call, instead of one by one.
+        self._is_plain = all(path is None or len(path) == 1 for path in self._paths)
+        if self._is_plain:
+            wanted = project(empty, self._paths, names).schema
+            self._is_plain = min(self._stored, default=-1) >= 0 and self.of(empty).schema == wanted
+
+    def of(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the selected columns of a message. Those that the message lacks are null."""
+        if not self._is_plain:
+            return project(records, self._paths, self._names)
+        selected = records.select(self._stored).replace_schema_metadata(None)
+        for at in self._missing:
+            selected = selected.add_column(at, self._names[at], pa.nulls(records.num_rows))
+        return selected
 
 
 class _TooManyRowsError(ValueError):

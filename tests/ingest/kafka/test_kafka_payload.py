@@ -11,6 +11,7 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import MockCluster, mock_cluster
+from trilith.ingest.arrow import encoded
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
 from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
@@ -71,6 +72,28 @@ def test_no_value_is_no_damage_in_any_payload(cluster: MockCluster, payload: str
     chunks = read(cluster, f"deleted-{payload}", [None] * 3, payload=payload)
     assert not [one for chunk in chunks for one in chunk.rejected]
     assert sum(chunk.skipped for chunk in chunks) == chunks[-1].span.end
+
+
+def test_arrow_messages_of_changing_schemas_give_the_selected_columns(cluster: MockCluster) -> None:
+    required = pa.schema([pa.field("id", pa.int64(), nullable=False)], metadata={"by": "pandas"})
+    messages = [
+        pa.record_batch({"other": [0.5], "user.name": ["a"], "id": [0]}),
+        pa.record_batch({"other": [0.5], "user.name": ["b"], "id": [1]}),
+        pa.record_batch({"id": [2], "user.name": ["c"], "other": [0.5]}),
+        pa.record_batch({"id": [3], "user": [{"name": "d"}]}),
+        pa.record_batch({"id": [4], "user.name": pa.array(["e"], pa.string_view())}),
+        pa.record_batch([[5]], schema=required),
+        pa.record_batch([[-1], [6]], names=["id", "id"]),
+        pa.record_batch({"other": [0.5]}),
+        pa.record_batch({"other": [0.5], "user.name": ["f"], "id": [8]}),
+    ]
+    columns = ("absent", "id", "missing", "user.name")
+    chunks = read(cluster, "schemas", [*map(encoded, messages)], payload="arrow", columns=columns)
+    assert {tuple(chunk.columns.schema.names) for chunk in chunks} == {columns}
+    rows = [row for chunk in chunks for row in chunk.columns.to_pylist()]
+    assert ids(chunks) == [0, 1, 2, 3, 4, 5, 6, None, 8]
+    assert [row["user.name"] for row in rows] == [*"abcde", None, None, None, "f"]
+    assert {row[name] for row in rows for name in ("absent", "missing")} == {None}
 
 
 @pytest.mark.parametrize("head", [confluent, apicurio, glue], ids=["confluent", "apicurio", "glue"])
