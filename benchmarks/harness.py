@@ -23,14 +23,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """quick: a smaller run, to see that it works. json: where to write the figures."""
+    """quick: a smaller run, to see that it works. json: where to write the figures.
+
+    flags: The benchmark's own flags that were given.
+    """
 
     quick: bool
     json: Path | None
+    flags: frozenset[str] = frozenset()
 
 
-def parse_options(description: str, needs: Sequence[str] = ()) -> Options:
-    """--quick and --json FILE from the command line. needs: see check_installed."""
+def parse_options(description: str, needs: Sequence[str] = (), **flags: str) -> Options:
+    """Parse --quick, --json FILE and `flags`, which maps names to help texts. needs: See check_installed."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument(
         "--quick",
@@ -40,9 +44,12 @@ def parse_options(description: str, needs: Sequence[str] = ()) -> Options:
     parser.add_argument(
         "--json", type=Path, metavar="FILE", help="write the results to this JSON file"
     )
+    for name, text in flags.items():
+        parser.add_argument(f"--{name}", action="store_true", help=text)
     arguments = parser.parse_args()
     check_installed(needs)
-    return Options(quick=arguments.quick, json=arguments.json)
+    given = frozenset(name for name in flags if getattr(arguments, name))
+    return Options(quick=arguments.quick, json=arguments.json, flags=given)
 
 
 def check_installed(modules: Sequence[str]) -> None:

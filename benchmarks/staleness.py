@@ -1,20 +1,26 @@
 """Measure the delay from appending an event to serving its update, while training runs near full speed.
 
-    python -m benchmarks.staleness [--quick] [--json FILE]
+    python -m benchmarks.staleness [--main] [--quick] [--json FILE]
 
 A subprocess trains a factorization machine on records with 30 IDs and serves one replica, which gets a request every 4 ms.
 Each round first measures the maximum training rate, and then appends records at 90% of that rate. Some records are probes
 with a new ID. A probe has arrived once a response finds a row for its ID.
 
-log_p50_s, log_p99_s: the delay through the events service and embedded log at the default sync interval, as medians over rounds.
-log_half_*: at half speed. log_50ms_*: with serve.sync_interval: 50ms. kafka_*: through a Kafka broker. sync_cost: the fraction
-of training speed lost at the default interval compared with 5 s, with no requests other than progress checks.
+These metrics are medians of five rounds. With --main, only they are measured, which takes about three minutes.
+
+log_p50_s, log_p99_s: the delay through the events service and embedded log at the default sync interval.
+kafka_p50_s, kafka_p99_s: the delay through a Kafka broker, at 90% of the maximum rate through that broker.
+sync_cost: the fraction of training speed lost at the default interval compared with 5 s, with no requests other than
+progress checks. sync_cpu_cost: the same in records per CPU second of the job, which other programs disturb less.
+
+These metrics come from one round. log_half_*: at half speed. log_50ms_*: with serve.sync_interval: 50ms.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import signal
 import subprocess
@@ -29,9 +35,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
+import psutil
 import pyarrow as pa
 
-from benchmarks.harness import finish, median, medians, notify, parse_options
+from benchmarks.harness import finish, medians, notify, parse_options
 from tests.ingest.kafka.broker import broker, make_topic
 from tests.ports import free_port
 from trilith.ingest.events_service.client import EventsClient
@@ -54,7 +61,8 @@ _TICK_S = 0.01
 _LOAD = 0.9
 # While the speed is measured, so many records may wait: more than are learned between two epochs.
 _LEAD = 200_000
-_LEAD_OF_5_S = 1_500_000
+# Enough records to create most rows, which costs more than updating them.
+_WARM_UP = 600_000
 _PART = 2_000
 _CALL_TIMEOUT_S, _SELDOM_S = 0.004, 0.05
 _PROBE_S = 0.05
@@ -137,19 +145,34 @@ def wait_ready(client: PredictClient) -> None:
     raise TimeoutError(f"the job is not ready after {_START_S:g} s")
 
 
+@dataclass(frozen=True, slots=True)
+class Speed:
+    """A job's training speed, in records per second and per CPU second of its process."""
+
+    per_s: float
+    per_cpu_s: float
+
+
 class Site:
     """Appends to one job, and asks it."""
 
-    def __init__(self, client: PredictClient, feeder: Feeder) -> None:
+    def __init__(self, client: PredictClient, feeder: Feeder, process: psutil.Process) -> None:
         self._client, self._feeder, self._stream = client, feeder, Stream()
+        self._process = process
         self._probes = 0
         # How many records the served weights have learned, and when that last changed.
         self._learned, self._changed_s = 0, time.perf_counter()
 
-    def speed(self, turn_s: float, lead: int = _LEAD, ask_s: float = _CALL_TIMEOUT_S) -> float:
-        """Records a second that the job learns while they come as fast as it takes them, from one epoch to another.
+    def warm_up(self) -> None:
+        """Append the first records, and wait until the job has trained on them."""
+        while self._stream.made < _WARM_UP:
+            self._feeder.append(self._stream.records(_PART))
+        self._catch_up()
 
-        It has learned all of them when this returns.
+    def speed(self, turn_s: float, lead: float = _LEAD, ask_s: float = _CALL_TIMEOUT_S) -> Speed:
+        """Measure the training speed between two model versions, and then wait until no records are left.
+
+        lead: The most records that may be appended and not yet served.
         """
         self._catch_up()
 
@@ -163,13 +186,15 @@ class Site:
         with _beside(feed):
             self._next_epoch(ask_s)  # of which only a part was at full speed
             first, made, began_s = self._learned, self._stream.made, self._changed_s
+            began_cpu_s = self._cpu_s()
             while self._changed_s - began_s < turn_s:
                 self._next_epoch(ask_s)
             # What it takes from those that waited, it could not keep up.
             count = min(self._learned - first, self._stream.made - made)
+            per_cpu_s = count / (self._cpu_s() - began_cpu_s)
         per_s = count / (self._changed_s - began_s)
         self._catch_up()
-        return per_s
+        return Speed(per_s, per_cpu_s)
 
     def probe(self, per_s: float, turn_s: float) -> list[float]:
         """Seconds that each probe takes to arrive, while records come at this rate and none waited before."""
@@ -197,6 +222,10 @@ class Site:
                 else:
                     self._ask_later(_CALL_TIMEOUT_S, at_all=not waiting)
         return found
+
+    def _cpu_s(self) -> float:
+        times = self._process.cpu_times()
+        return times.user + times.system
 
     def _has_arrived(self, probe: int) -> bool:
         requested = {f"c{field}": _NEW_ID + probe for field in range(_FIELDS)}
@@ -240,8 +269,8 @@ def _beside(work: Callable[[threading.Event], None]) -> Iterator[None]:
 @contextlib.contextmanager
 def job(
     folder: Path, source: dict[str, Any], sync_interval: str | None
-) -> Iterator[tuple[str, str]]:
-    """A job in a process of its own: where it serves, and takes events."""
+) -> Iterator[tuple[str, str, psutil.Process]]:
+    """Start a job, and yield its serving address, its events address and its process."""
     serve, events = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     settings = {
         "job": "staleness",
@@ -262,7 +291,7 @@ def job(
         env={**os.environ, "PYTHONPATH": str(Path.cwd())},
     ) as process:
         try:
-            yield serve, events
+            yield serve, events, psutil.Process(process.pid)
         finally:
             process.send_signal(signal.SIGTERM)
 
@@ -277,7 +306,7 @@ def site(kind: str, sync_interval: str | None) -> Iterator[Site]:
             servers = stack.enter_context(broker())
             make_topic(servers, _STREAM, 1)
             source = {"format": "kafka", "servers": servers, "topic": _STREAM, "payload": "arrow"}
-        serve, events = stack.enter_context(job(folder, source, sync_interval))
+        serve, events, process = stack.enter_context(job(folder, source, sync_interval))
         client = stack.enter_context(PredictClient(serve, timeout_s=_STILL_S))
         wait_ready(client)
         feeder: Feeder = (
@@ -285,8 +314,8 @@ def site(kind: str, sync_interval: str | None) -> Iterator[Site]:
             if kind == "kafka"
             else LogFeeder(stack.enter_context(EventsClient(events)))
         )
-        found = Site(client, feeder)
-        found.speed(1.0)
+        found = Site(client, feeder, process)
+        found.warm_up()
         yield found
 
 
@@ -294,36 +323,47 @@ def freshness(name: str, of: Site, load: float, rounds: int, turn_s: float) -> F
     """The medians of so many rounds."""
     found = []
     for _ in range(rounds):
-        per_s = of.speed(turn_s / 2)
+        per_s = of.speed(turn_s / 2).per_s
         p50, p99 = np.quantile(of.probe(load * per_s, turn_s), [0.5, 0.99]).tolist()
         notify(f"{name:12} {per_s:10,.0f} records/s   p50 {p50:.3f} s   p99 {p99:.3f} s")
         found.append({f"{name}_p50_s": p50, f"{name}_p99_s": p99, f"{name}_records_per_s": per_s})
     return medians(found)
 
 
-def sync_cost(rounds: int) -> float:
-    """Two jobs take turns."""
-    costs = []
+def sync_cost(rounds: int) -> Figures:
+    """Compare the speeds of two jobs that take turns, and return the medians over the rounds."""
+    found = []
     with site("log", None) as often, site("log", "5s") as seldom:
         for _ in range(rounds):
-            rates = [one.speed(4.0, _LEAD_OF_5_S, _SELDOM_S) for one in (often, seldom)]
-            notify(f"sync cost    {rates[0]:10,.0f} records/s, {rates[1]:,.0f} with epochs of 5 s")
-            costs.append(1.0 - rates[0] / rates[1])
-    return median(costs)
+            # Progress shows only in model versions, so a limit on the lead would throttle the second job.
+            usual, rare = (one.speed(4.0, math.inf, _SELDOM_S) for one in (often, seldom))
+            cost, cpu_cost = 1.0 - usual.per_s / rare.per_s, 1.0 - usual.per_cpu_s / rare.per_cpu_s
+            notify(
+                f"sync cost    {usual.per_s:10,.0f} records/s, {rare.per_s:,.0f} with a sync every 5 s: "
+                f"{cost:.3f}, in CPU time {cpu_cost:.3f}"
+            )
+            found.append({"sync_cost": cost, "sync_cpu_cost": cpu_cost})
+    return medians(found)
 
 
 def main() -> None:
-    """Run all, and print the figures."""
-    options = parse_options(__doc__ or "")
+    """Run the benchmark and print its metrics."""
+    options = parse_options(
+        __doc__ or "", main="measure only log_*, kafka_* and the sync cost, in about three minutes"
+    )
     rounds, turn_s = (1, 2.0) if options.quick else (5, 6.0)
+    is_full = "main" not in options.flags
     metrics: Figures = {}
     with site("log", None) as one:
         metrics |= freshness("log", one, _LOAD, rounds, turn_s)
-        metrics |= freshness("log_half", one, 0.5, 1, turn_s)
-    for name, kind, interval in (("log_50ms", "log", "50ms"), ("kafka", "kafka", None)):
-        with site(kind, interval) as one:
-            metrics |= freshness(name, one, _LOAD, 1, turn_s)
-    metrics["sync_cost"] = sync_cost(rounds)
+        if is_full:
+            metrics |= freshness("log_half", one, 0.5, 1, turn_s)
+    if is_full:
+        with site("log", "50ms") as one:
+            metrics |= freshness("log_50ms", one, _LOAD, 1, turn_s)
+    with site("kafka", None) as one:
+        metrics |= freshness("kafka", one, _LOAD, rounds, turn_s)
+    metrics |= sync_cost(rounds)
     finish(options, metrics)
 
 
