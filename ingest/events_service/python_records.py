@@ -35,6 +35,11 @@ def plain_record(record: Any) -> dict[str, Any]:
         raise RecordsError("a record has no fields; send a mapping with at least one field")
     found = {}
     for name, value in record.items():
+        kind = type(value)
+        is_plain = kind is int or kind is float or (kind is str and value.isascii())
+        if is_plain and type(name) is str and name.isascii():
+            found[name] = value
+            continue
         try:
             # NaT of pandas is a datetime that does not equal itself.
             is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value

@@ -36,6 +36,9 @@ _ATTEMPT_S = 10.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 1.0
 # The maximum size of a request, unless it holds a single record.
 _MOST_BYTES = 4 << 20
+# A request costs milliseconds of CPU time on both sides, however few records it has. After sending single
+# records, the sender therefore gathers more for this long per record sent, up to a limit (ADR 0105).
+_GATHER_PER_RECORD_S, _LONGEST_GATHER_S = 0.02, 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +89,8 @@ class Sender:
         self._put = self._done = self._lost = 0
         self._why = ""
         self._stopped = threading.Event()
+        # Set if the queued records must be sent without gathering more.
+        self._is_urgent = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"append {stream}", daemon=True)
         self._thread.start()
 
@@ -96,9 +101,8 @@ class Sender:
         """
         count = sum(map(_count, items))
         with self._changed:
-            has_room = self._changed.wait_for(
-                lambda: self._lost or self._put - self._done < self._settings.max_waiting,
-                self._settings.timeout_s,
+            has_room = self._has_room() or self._changed.wait_for(
+                lambda: self._lost or self._has_room(), self._settings.timeout_s
             )
             self._raise_lost()
             if not has_room:
@@ -110,12 +114,18 @@ class Sender:
                 )
             self._waiting.extend(items)
             self._put += count
+            if len(self._waiting) >= self._settings.max_batch or not self._has_room():
+                self._is_urgent.set()
             self._changed.notify_all()
+
+    def _has_room(self) -> bool:
+        return self._put - self._done < self._settings.max_waiting
 
     def flush(self, end_s: float) -> None:
         """Wait until all queued records are durable. Raises AppendError at the monotonic time `end_s`."""
         with self._changed:
             target = self._put
+            self._is_urgent.set()
             is_done = self._changed.wait_for(
                 lambda: self._done >= target, max(0.0, end_s - self._clock.monotonic_s())
             )
@@ -132,6 +142,7 @@ class Sender:
         """Stop sending. Unsent records are lost."""
         self._stopped.set()
         with self._changed:
+            self._is_urgent.set()
             self._changed.notify_all()
 
     def _raise_lost(self) -> None:
@@ -145,6 +156,9 @@ class Sender:
             with self._changed:
                 self._changed.wait_for(lambda: self._waiting or self._stopped.is_set())
                 items = self._next_items()
+                is_drained = not self._waiting
+                if is_drained and not self._stopped.is_set():
+                    self._is_urgent.clear()
             try:
                 lost, why = self._sent(items)
             except Exception as error:
@@ -155,6 +169,8 @@ class Sender:
                 self._lost += lost
                 self._why = why or self._why
                 self._changed.notify_all()
+            if is_drained and items and isinstance(items[0], dict):
+                self._is_urgent.wait(min(len(items) * _GATHER_PER_RECORD_S, _LONGEST_GATHER_S))
 
     def _next_items(self) -> list[Item]:
         """Dequeue as many compatible items as fit in one request, since each request takes milliseconds."""

@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.tokens import ClientToken
 
-# The pause between batches. It limits the request rate, and delays an impression by at most this much.
+# The pause between batches. It limits the request rate, and delays impressions.
 _PAUSE_S = 0.05
+# After a batch of this many receipts, the pause is twice as long, because the server writes each batch to disk.
+_MANY = 10
 _CALL_S = 1.0
 # A server that was paused for this long still learns which of the requests in its queue were abandoned.
 _RETRY_S = 180.0
@@ -86,7 +88,7 @@ class ReceiptSender:
                 size = min(len(self._waiting), _BATCH)
                 self._deliver([self._waiting.popleft() for _ in range(size)])
                 if size < _BATCH:
-                    self._closed.wait(_PAUSE_S)
+                    self._closed.wait(_PAUSE_S if size < _MANY else 2 * _PAUSE_S)
 
     def _deliver(self, batch: list[tuple[str, bool]]) -> None:
         request = pb.ReportRequest(

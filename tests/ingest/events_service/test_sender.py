@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import random
 import threading
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ import pytest
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import AppendError
 from trilith.ingest.events_pb2 import AppendResponse
+from trilith.ingest.events_service import sender as sending
 from trilith.ingest.events_service.sender import Sender, SenderSettings
 
 if TYPE_CHECKING:
@@ -68,6 +70,28 @@ def test_a_service_that_hangs_for_two_minutes_costs_no_record(
     sender = Sender("clicks", send, SenderSettings(), clock, lambda: "one")
     sender.put([{"n": 1}])
     sender.flush(1e9)
+    sender.end()
+
+
+@pytest.mark.parametrize("limit", [None, "max_batch", "max_waiting"])
+def test_records_are_gathered_until_a_flush_or_a_limit_but_the_first_is_not(monkeypatch, limit):
+    monkeypatch.setattr(sending, "_GATHER_PER_RECORD_S", 3_600.0)
+    monkeypatch.setattr(sending, "_LONGEST_GATHER_S", 3_600.0)
+    sent = queue.SimpleQueue()
+
+    def send(request, _):
+        sent.put(pa.ipc.open_stream(request.arrow).read_all().column(0).to_pylist())
+        return AppendResponse()
+
+    settings = SenderSettings(**({limit: 3} if limit else {}))
+    sender = Sender("clicks", send, settings, ManualClock(), lambda: "one")
+    sender.put([{"n": 0}])
+    assert sent.get(timeout=30) == [0]
+    sender.put([{"n": 1}])
+    sender.put([{"n": 2}, {"n": 3}])
+    if limit is None:
+        sender.flush(30.0)
+    assert sent.get(timeout=30) == [1, 2, 3]
     sender.end()
 
 
