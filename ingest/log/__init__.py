@@ -1,4 +1,4 @@
 """The embedded event log. Each stream is a directory of segments, with one writer and many readers.
 
-Interface: `streams.LogStreams`, `writer.LogWriter`, `reader.LogReader` and `retention`.
+Interface: `streams.LogStreams`, `writer.LogWriter`, `reader.LogReader`, `local_writers` and `retention`.
 """

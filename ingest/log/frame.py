@@ -82,8 +82,7 @@ def encode_frame(
     body: bytes | memoryview = b"",
 ) -> bytes:
     """Serialize one entry of an event log segment. See Frame for the arguments."""
-    note_bytes = note + bytes(-len(note) % ALIGNMENT)
-    content = b"".join([note_bytes, body, bytes(-len(body) % ALIGNMENT)])
+    content = [note, bytes(-len(note) % ALIGNMENT), body, bytes(-len(body) % ALIGNMENT)]
     header = _HEADER.pack(
         MAGIC,
         VERSION,
@@ -91,13 +90,16 @@ def encode_frame(
         0,
         records,
         len(note),
-        HEADER_BYTES + len(content),
+        HEADER_BYTES + sum(map(len, content)),
         offset,
         durable,
         written_us,
         schema_at,
     )
-    return b"".join([header, _CHECKSUM.pack(_checksum(header, content)), content])
+    checksum = xxhash.xxh3_64(seed=xxhash.xxh3_64_intdigest(header))
+    for part in content:
+        checksum.update(part)
+    return b"".join([header, _CHECKSUM.pack(checksum.intdigest()), *content])
 
 
 def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame]:

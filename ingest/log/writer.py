@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
+from trilith.ingest.log import local_writers
 from trilith.ingest.log.active_segment import ActiveSegment
 from trilith.ingest.log.frame import MOST_FRAME_BYTES
 from trilith.ingest.log.group_commit import GroupCommitQueue
@@ -66,6 +67,7 @@ class LogSettings:
 @dataclass(slots=True, eq=False)
 class _Append:
     records: pa.RecordBatch
+    n_bytes: int
     producer: str
     sequence: int
     is_new: bool = False
@@ -119,6 +121,7 @@ class LogWriter:
             if isinstance(error, OSError):
                 raise LogWriteError(str(folder), error) from error
             raise
+        local_writers.opened(self.identity)
         self._closing = threading.Event()
         self._syncing: threading.Thread | None = None
         if self._settings.sync_every_s is not None:
@@ -183,12 +186,13 @@ class LogWriter:
         if len(producer) > _MOST_NAME:
             raise RecordsError(f"a producer's name must have at most {_MOST_NAME} characters")
         records = storable(records)
-        if records.nbytes > _MOST_APPEND_BYTES:
+        n_bytes = records.nbytes
+        if n_bytes > _MOST_APPEND_BYTES:
             raise RecordsError(
-                f"the append has {records.nbytes:,} bytes, over the limit of {_MOST_APPEND_BYTES:,}; "
+                f"the append has {n_bytes:,} bytes, over the limit of {_MOST_APPEND_BYTES:,}; "
                 "send smaller batches"
             )
-        one = _Append(records, producer, sequence)
+        one = _Append(records, n_bytes, producer, sequence)
         self._turns.take(one)
         if one.error is not None:
             raise one.error
@@ -256,6 +260,7 @@ class LogWriter:
         """Make all written records visible to readers. They must be durable."""
         self._mark.write(Watermark(self._first, self._active.position, self._end))
         self._durable_end = self._end
+        local_writers.wake(self.identity)
 
     def _roll(self) -> None:
         full, now_us = self._active, self._clock.now_us()
@@ -350,6 +355,7 @@ class LogWriter:
             self._mark.sync()
         finally:
             self._is_closed = True
+            local_writers.closed(self.identity)
             self._active.close()
             self._mark.close()
             self._lease.release()
@@ -368,7 +374,7 @@ def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
     for one in waiting:
         if isinstance(one, _Chore) or size >= _MOST_GROUP_BYTES:
             break
-        count, size = count + 1, size + one.records.nbytes
+        count, size = count + 1, size + one.n_bytes
     return max(1, count)
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import CorruptSegmentError, LogInUseError, SinkError, SourceError
+from trilith.ingest.log import local_writers
 from trilith.ingest.log.lease import NoWriter
 from trilith.ingest.log.reader import LogReader, is_log
 from trilith.ingest.log.retention import commit_offset
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-# The interval of polling a log, which takes microseconds. With many logs, each reader polls less often, so
+# The interval of polling a log that another process writes. With many logs, each reader polls less often, so
 # that the total cost stays about the same.
 _POLL_S, _SLOWEST_POLL_S = 0.002, 0.02
 # How long clients retry sending their records (ingest.events_service.sender).
@@ -158,12 +159,21 @@ class LogSource:
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
         poll_s, thread = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S), threading.get_ident()
-        for _ in range(max(1, round(timeout_s / poll_s))):
-            read_to = list(self._read_to.items())
-            own = [one for one in read_to if one[1][0] == thread] or read_to
-            if any(self._logs[identity].watermark().end > end for identity, (_, end) in own):
-                return
-            self._pause(min(poll_s, timeout_s))
+        with local_writers.listening(self._awaited(thread)) as grown:
+            for _ in range(max(1, round(timeout_s / poll_s))):
+                ends = self._awaited(thread).items()
+                if any(self._logs[identity].watermark().end > end for identity, end in ends):
+                    return
+                if grown is not None:
+                    grown.wait(timeout_s)
+                    return
+                self._pause(min(poll_s, timeout_s))
+
+    def _awaited(self, thread: int) -> dict[str, int]:
+        """Return the offset up to which each log that a thread waits for has been read, by log identity."""
+        read_to = list(self._read_to.items())
+        own = [one for one in read_to if one[1][0] == thread] or read_to
+        return {identity: end for identity, (_, end) in own}
 
     def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
         log, first = self._log(partition, begin)

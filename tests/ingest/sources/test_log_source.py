@@ -10,6 +10,7 @@ import pytest
 from tests.ingest.log.chunks import numbers, until_quiet
 from tests.ingest.log.logs import SMALL, numbered, writer
 from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.log import local_writers
 from trilith.ingest.log.reader import LogReader
 from trilith.ingest.log.retention import Retention
 from trilith.ingest.log.writer import LogSettings
@@ -53,6 +54,7 @@ def test_a_live_source_goes_on_as_the_log_grows(tmp_path: Path) -> None:
 
 def test_waiting_ends_with_the_next_record(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
+        local_writers.closed(log.identity)  # as if another process wrote it
         pauses: list[float] = []
 
         def pause(seconds: float) -> None:
@@ -65,6 +67,19 @@ def test_waiting_ends_with_the_next_record(tmp_path: Path) -> None:
         until_quiet(chunks)
         source.wait(1.0)
         assert len(pauses) == 5
+
+
+def test_a_writer_of_this_process_wakes_its_readers_until_it_closes(tmp_path: Path) -> None:
+    with writer(tmp_path) as log:
+        with local_writers.listening([log.identity, "another log"]) as grown:
+            assert grown is None
+        with local_writers.listening([log.identity]) as grown:
+            log.write_heartbeat()
+            assert not grown.is_set()
+            log.append(numbered(0))
+            assert grown.is_set()
+    with local_writers.listening([log.identity]) as grown:
+        assert grown is None
 
 
 def test_what_is_no_longer_read_ends_no_waiting(tmp_path: Path) -> None:

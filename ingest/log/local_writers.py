@@ -1,0 +1,49 @@
+"""Wake-ups from the log writers of this process, so that its readers need not poll."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+# The waiting readers of each log that this process writes, by log identity.
+_waiting: dict[str, set[threading.Event]] = {}
+os.register_at_fork(after_in_child=_waiting.clear)
+
+
+def opened(identity: str) -> None:
+    """Record that this process writes a log, and will call wake() whenever records become readable."""
+    _waiting.setdefault(identity, set())
+
+
+def closed(identity: str) -> None:
+    """Record that this process no longer writes a log."""
+    _waiting.pop(identity, None)
+
+
+def wake(identity: str) -> None:
+    """Wake the readers that wait for a log."""
+    for event in tuple(_waiting.get(identity, ())):
+        event.set()
+
+
+@contextmanager
+def listening(identities: Iterable[str]) -> Iterator[threading.Event | None]:
+    """Provide an event that is set when one of the logs grows, or None unless this process writes them all."""
+    found = [_waiting.get(identity) for identity in identities]
+    logs = [readers for readers in found if readers is not None]
+    if not logs or len(logs) < len(found):
+        yield None
+        return
+    event = threading.Event()
+    for readers in logs:
+        readers.add(event)
+    try:
+        yield event
+    finally:
+        for readers in logs:
+            readers.discard(event)
