@@ -73,9 +73,23 @@ class DueExamples(NamedTuple):
 
 
 def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
-    """Merge batches of examples into one, sorted by the time each is due. Return None if there are none."""
+    """Merge non-empty batches of examples, sorted by the time each is due. Return None if there are none."""
     if not found:
         return None
+    # Examples are usually due before all count-only records. Sorting them apart spares their wide columns a copy.
+    firsts = [int(each.at_us.min()) for each in found]
+    groups: list[list[int]] = []
+    last_us = 0
+    for at in sorted(range(len(found)), key=firsts.__getitem__):
+        if not groups or firsts[at] > last_us:
+            groups.append([])
+            last_us = firsts[at]
+        groups[-1].append(at)
+        last_us = max(last_us, int(found[at].at_us.max()))
+    return concatenated([_merged([found[at] for at in sorted(group)]) for group in groups])
+
+
+def _merged(found: Sequence[DueExamples]) -> pa.RecordBatch:
     rows = concatenated([each.rows for each in found])
     at_us = np.concatenate([each.at_us for each in found])
     if (at_us[1:] >= at_us[:-1]).all():

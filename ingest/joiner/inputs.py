@@ -6,6 +6,7 @@ it skip unread records. A partition counts as idle only while it is polled conti
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
 # How long to wait for an idle source.
-_WAIT_S = 0.02
+_WAIT_S = 0.05
 # How often to check a source for new partitions.
 _POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
@@ -158,12 +159,14 @@ class JoinInputs:
         idle_s: float,
         max_ahead_us: int,
         away_us: int = 0,
+        rest_s: float = 0.0,
     ) -> None:
         """Start reading the streams.
 
         positions: The start offsets by stream. newest_us: The latest event time read before those offsets.
         max_ahead_us: How far a valid event time may be ahead of the append time, or else of the read time.
         away_us: How long the joiner was down before this start.
+        rest_s: How long records may accumulate in a partition that was just read to its end.
         """
         self._sources = sources
         self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
@@ -173,7 +176,8 @@ class JoinInputs:
         self._idle_s = idle_s
         self._max_ahead_us = max_ahead_us
         self._away_us = away_us
-        self._is_closed = False
+        self._rest_s = rest_s
+        self._closed = threading.Event()
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
             recognise(source, self._positions[stream])
@@ -204,7 +208,7 @@ class JoinInputs:
         return max(held, default=0) / 1e6
 
     def close(self) -> None:
-        self._is_closed = True
+        self._closed.set()
         for one in self._partitions.values():
             one.chunks.close()
 
@@ -288,14 +292,16 @@ class JoinInputs:
         return StreamChunk(one.stream, chunk if shared is None else shared.own(chunk))
 
     def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Poll]:
-        taken_us = self.newest_us
+        taken_us, was_quiet = self.newest_us, True
         for chunk in source.read(partition, begin):
-            if self._is_closed:
+            if self._closed.is_set():
                 return  # a silent source never yields, so its thread must stop here
             if not chunk.is_silent:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
             if chunk.is_quiet:
                 wait = getattr(source, "wait", None)
-                if wait is not None:
+                if self._rest_s and not was_quiet:
+                    self._closed.wait(self._rest_s)
+                elif wait is not None:
                     wait(_WAIT_S)
-            taken_us = self.newest_us
+            taken_us, was_quiet = self.newest_us, chunk.is_quiet

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I32, I64, Bool
     from trilith.ingest.joiner.spec import JoinSpec
+    from trilith.ingest.joiner.written_keys import Spill
 
 # The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
@@ -73,16 +74,25 @@ class Joiner:
     """A streaming join of impressions with user actions, which yields training examples. Not thread-safe."""
 
     def __init__(
-        self, spec: JoinSpec, segments: Segments | None = None, *, part: int = 0, parts: int = 1
+        self,
+        spec: JoinSpec,
+        segments: Segments | None = None,
+        *,
+        part: int = 0,
+        parts: int = 1,
+        spill: Spill | None = None,
     ) -> None:
-        """Create joiner `part` of `parts`, each with a share of the requests. `segments` stores impressions."""
+        """Create joiner `part` of `parts`, each with a share of the requests.
+
+        segments: Stores the waiting impressions. spill: Opens files for the keys of finished impressions.
+        """
         self.spec = spec
         self.counts = JoinCounts()
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
         self._entries = JoinEntries()
-        self._written = WrittenKeys(spec.remember_us)
+        self._written = WrittenKeys(spec.remember_us, spill)
         # The first half of the key of an unused item; the second half for an unused request.
         self._unused = WrittenKeys(spec.close_us + spec.remember_us)
         self._takes_unused = all(label.action != UNUSED for label in spec.labels)
@@ -202,7 +212,10 @@ class Joiner:
         if not len(first):
             return None, None, _NONE
         rows, entries = rows[first], entries[first]
-        new = records.take(arrow_array(rows))
+        # A slice of a larger batch would keep all of it in memory.
+        is_whole = len(rows) == records.num_rows
+        is_whole = is_whole and records.get_total_buffer_size() < 1.1 * records.nbytes
+        new = records if is_whole else records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
         shown = NewImpressions(segment, keys[rows], shown_us[rows])
         self._place(entries, shown, begin)
@@ -288,7 +301,7 @@ class Joiner:
             shape = (len(new), len(self.spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
             counters.append(counters_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
-        entries = np.unique(np.concatenate([new, touched]))
+        entries = np.unique(np.concatenate([new[table.has_actions(new)], touched]))
         entries = entries[~self._is_unused(entries)]
         return counters + self._outcomes(*self._new_actions(entries))
 

@@ -27,7 +27,7 @@ from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, UNUSED_ITEM
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
-from trilith.ingest.stream.events import retained
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live, retained
 
 if TYPE_CHECKING:
     import threading
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.clock import Clock
+    from trilith.ingest.joiner.inputs import StreamChunk
     from trilith.ingest.joiner.records import JoinCounts, NewActions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
@@ -50,7 +51,11 @@ IMPRESSIONS, ACTIONS = "impressions", "actions"
 _MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
 # How often the streams are told which records to retain.
 _KEEP_EVERY_S = 10.0
+_MOST_GATHERED_BYTES = 8 << 20
 _TAKE_S = 0.05
+# A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
+# next commit, but no longer than this (ADR 0105).
+_LONGEST_GATHER_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +110,9 @@ class JoinerProcess:
         """Open the state folder and resume from it. Raises JoinStoreError if it is in use or out of date."""
         self._plan = plan
         self._clock = SystemClock() if clock is None else clock
+        # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
+        is_live = all(live(source) is not None for source in (plan.impressions, plan.actions))
+        self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._store = JoinStore(plan.folder)
         self._outputs = Outputs([plan.sink, *plan.more_sinks])
         try:
@@ -119,6 +127,7 @@ class JoinerProcess:
                 idle_s=plan.idle_s,
                 max_ahead_us=plan.max_ahead_us,
                 away_us=self._away_us(),
+                rest_s=self._gather_s / 2,
             )
         except BaseException:
             self._outputs.close()
@@ -126,6 +135,10 @@ class JoinerProcess:
             raise
         self._changes = Changes()
         self._unsaved = self._unwritten_bytes = 0
+        # The records that were read but not joined yet, by stream. A stream's batches have one schema.
+        self._gathered: dict[str, list[pa.RecordBatch]] = {}
+        self._gathered_rows = self._gathered_bytes = 0
+        self._join_at_s = self._clock.monotonic_s()
         self._keep()
         self._first_open = self._joiner.segments.newest
         self._committed_s = self._clock.monotonic_s()
@@ -168,28 +181,62 @@ class JoinerProcess:
         return self.counts
 
     def advance(self) -> bool:
-        """Process the next chunk of input, and commit if it is time. Return False once both streams end."""
-        taken = self._inputs.take(_TAKE_S)
-        records = {} if taken is None else {taken.stream: taken.chunk.columns}
+        """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
+        left_s = self._join_at_s - self._clock.monotonic_s()
+        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if self._gathered else _TAKE_S)
+        if taken is not None:
+            self._gather(taken)
+        now_s = self._clock.monotonic_s()
+        if (
+            now_s >= self._join_at_s
+            or self._inputs.have_ended
+            or self._gathered_rows >= DEFAULT_CHUNK_ROWS
+            or self._gathered_bytes >= _MOST_GATHERED_BYTES
+        ):
+            watermark_us, is_busy = self._inputs.watermark_us(), bool(self._gathered)
+            self._join(watermark_us)
+            is_time = now_s >= self._committed_s + self._plan.commit_every_s
+            if (
+                self._unsaved >= _MOST_UNSAVED
+                or self._unwritten_bytes >= _MOST_UNWRITTEN_BYTES
+                or (is_time and (self._unsaved or self._unwritten_bytes))
+            ):
+                self.commit()
+            self._join_at_s = self._next_join_s(watermark_us, is_busy=is_busy)
+        return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
+
+    def _next_join_s(self, watermark_us: int, *, is_busy: bool) -> float:
+        """Return the time of the next join step, after a step up to `watermark_us`."""
+        now_s = self._clock.monotonic_s()
+        if not is_busy or self._joiner.watermark_us < watermark_us - 1:
+            return now_s  # a lone record must not wait, nor must examples that did not fit into the step
+        commit_s = self._committed_s + self._plan.commit_every_s
+        return min(now_s + self._gather_s, commit_s)
+
+    def _gather(self, taken: StreamChunk) -> None:
+        records, span = taken.chunk.columns, taken.chunk.span
+        before = self._gathered.get(taken.stream)
+        if before and not before[0].schema.equals(records.schema):
+            # Concatenation could change the types of keys and times. The watermark already covers the new
+            # records, so it must not be used yet.
+            self._join(BEFORE_ALL)
+        self._gathered.setdefault(taken.stream, []).append(records)
+        self._gathered_rows += records.num_rows
+        self._gathered_bytes += records.get_total_buffer_size()
+        self._unsaved += span.end - span.begin
+
+    def _join(self, watermark_us: int) -> None:
+        """Join the gathered records, and queue the results for the next commit."""
+        records = {stream: concatenated(batches) for stream, batches in self._gathered.items()}
+        self._gathered, self._gathered_rows, self._gathered_bytes = {}, 0, 0
         if ACTIONS in records:
             records[ACTIONS] = self._pass_updates(records[ACTIONS])
-        watermark_us = self._inputs.watermark_us()
         joined = self._joiner.step(  # 1
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
         )
         self._changes.add(joined)
         if joined.examples is not None:
             self._unwritten_bytes += joined.examples.nbytes
-        self._unsaved += 0 if taken is None else taken.chunk.span.end - taken.chunk.span.begin
-        now_s = self._clock.monotonic_s()
-        is_time = now_s >= self._committed_s + self._plan.commit_every_s
-        if (
-            self._unsaved >= _MOST_UNSAVED
-            or self._unwritten_bytes >= _MOST_UNWRITTEN_BYTES
-            or (is_time and (self._unsaved or self._unwritten_bytes))
-        ):
-            self.commit()
-        return not self._inputs.have_ended or self._joiner.watermark_us < AFTER_ALL
 
     def _pass_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
         """Queue the catalog updates among the actions for the next commit, and return the other actions."""
@@ -203,6 +250,8 @@ class JoinerProcess:
 
     def commit(self) -> None:
         """Save the joiner's state and write the finished examples. After an error, only close() works."""
+        if self._gathered:
+            self._join(self._inputs.watermark_us())
         changes, joiner = self._changes, self._joiner
         examples = concatenated(changes.examples) if changes.examples else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
@@ -290,7 +339,7 @@ class JoinerProcess:
 
 def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int) -> Joiner:
     """Rebuild a joiner from its saved state. New label windows do not affect examples already written."""
-    joiner = Joiner(spec, Segments(store.payload), part=part, parts=parts)
+    joiner = Joiner(spec, Segments(store.payload), part=part, parts=parts, spill=store.scratch_file)
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
     acted = []
     for number, shown, actions in store.segments():

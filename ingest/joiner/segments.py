@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I32
 
-# A segment is full at this many rows or bytes. The byte limit guards against long strings.
+# A segment is full at this many rows or bytes. At high rates, each step thus fills its own segment, which
+# is never merged or saved again.
 SEGMENT_ROWS = 8_192
-SEGMENT_BYTES = 16 << 20
+SEGMENT_BYTES = 1 << 20
 
 
 @dataclass(slots=True)
@@ -42,6 +43,8 @@ class Segments:
         """Create an empty store. `load` reads an evicted segment back from disk, given its number."""
         self._load = load
         self._segments: dict[int, _Segment] = {}
+        # The numbers of the segments in memory.
+        self._loaded: set[int] = set()
         self._gone: list[int] = []
         self.newest = 0
         # The size of the segments in memory.
@@ -58,12 +61,14 @@ class Segments:
             segment = None
         if segment is None:
             segment = self._segments[self.newest] = _Segment()
+            self._loaded.add(self.newest)
         begin = segment.rows
         segment.parts.append(rows)
         segment.rows += rows.num_rows
         segment.waiting += rows.num_rows
-        segment.n_bytes += rows.nbytes
-        self.n_bytes += rows.nbytes
+        n_bytes = rows.nbytes
+        segment.n_bytes += n_bytes
+        self.n_bytes += n_bytes
         return self.newest, begin
 
     def restore(self, number: int, waiting: int) -> None:
@@ -111,11 +116,12 @@ class Segments:
 
     def forget(self, most_bytes: int) -> None:
         """Evict full segments until memory use is at most `most_bytes`. All must have been saved."""
-        for number in sorted(self._segments, reverse=True):
+        for number in sorted(self._loaded, reverse=True):
             if self.n_bytes <= most_bytes:
                 return
             segment = self._segments[number]
             if number != self.newest:
+                self._loaded.remove(number)
                 self.n_bytes -= segment.n_bytes
                 segment.parts, segment.n_bytes = [], 0
 
@@ -123,6 +129,7 @@ class Segments:
         # The newest segment may still receive rows.
         if self._segments[number].waiting == 0 and number != self.newest:
             self.n_bytes -= self._segments.pop(number).n_bytes
+            self._loaded.discard(number)
             self._gone.append(number)
 
     def whole(self, number: int) -> pa.RecordBatch:
@@ -133,6 +140,7 @@ class Segments:
                 rows = concatenated(segment.parts)
             elif self._load is not None:
                 rows = self._load(number)
+                self._loaded.add(number)
             else:
                 raise KeyError(number)
             segment.parts = [rows]

@@ -1,7 +1,7 @@
 """The joiner's durable state in LMDB. Each commit is one transaction.
 
 Events are stored in groups (segments) under three key prefixes: impression columns ("p", Arrow IPC), their
-keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and the pieces are
+keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and many pieces are
 merged when it is full. Other keys hold the JoinState ("s") and the latest examples ("x").
 """
 
@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import fcntl
 import struct
+import tempfile
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from itertools import takewhile
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
 
 import lmdb
 import msgpack
@@ -45,12 +47,16 @@ _FIRST_MAP_BYTES = 64 << 20
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
 _DATA = "data.mdb"
 _PLACE = struct.Struct(">II")
-_LAST_PART = 0xFFFFFFFF
+_LAST = 0xFFFFFFFF
 _KEY = np.dtype([("low", "<u8"), ("high", "<u8"), ("shown_us", "<i8")])
 _ACTION = np.dtype(
     [("low", "<u8"), ("high", "<u8"), ("time_us", "<i8"), ("value", "<f8"), ("label", "u1")]
 )
-_COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4")
+_COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+# A full segment with more pieces is saved again as one.
+_MOST_PIECES = 4
+# Expired keys and actions are deleted once in this many commits, because finding them visits every segment.
+_TIDY_EVERY = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +198,10 @@ class JoinStore:
         self._environment.close()
         self._lock.close()
 
+    def scratch_file(self) -> IO[bytes]:
+        """Open a file on the store's disk that is deleted when it is closed. Raises OSError."""
+        return tempfile.TemporaryFile(dir=self._folder, buffering=0)
+
     @contextmanager
     def _reading(self) -> Iterator[Any]:
         try:
@@ -234,20 +244,20 @@ class JoinStore:
         """Load the columns of a segment's impressions."""
         with self._reading() as transaction:
             return concatenated(
-                [_decoded(data) for _, data in _parts(transaction, _PAYLOAD, segment)]
+                [_decoded(data) for data in _pieces(transaction, _PAYLOAD, segment)]
             )
 
     def segments(self) -> Iterator[SavedSegment]:
         """Yield the saved groups (segments) of impressions and actions, oldest first."""
         with self._reading() as transaction:
             numbers = {
-                _number(key) for kind in (_KEYS, _ACTIONS) for key in _keys(transaction, kind)
+                _number(key)
+                for kind in (_KEYS, _ACTIONS)
+                for key in _keys(transaction, _key(kind, 0, 0), _key(kind, _LAST, _LAST))
             }
             for number in sorted(numbers):
                 shown, acted = (
-                    np.frombuffer(
-                        b"".join(data for _, data in _parts(transaction, kind, number)), dtype
-                    )
+                    np.frombuffer(b"".join(_pieces(transaction, kind, number)), dtype)
                     for kind, dtype in ((_KEYS, _KEY), (_ACTIONS, _ACTION))
                 )
                 self._record(_KEYS, number, shown["shown_us"])
@@ -284,6 +294,7 @@ class JoinStore:
         oldest_us: Impression keys and actions before this event time are deleted.
         """
         self._part += 1
+        is_tidying = self._part % _TIDY_EVERY == 1 or state.watermark_us == AFTER_ALL
 
         def save(transaction: Any) -> None:
             for shown, _ in changes.shown:
@@ -302,7 +313,7 @@ class JoinStore:
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
                 _delete(transaction, _PAYLOAD, number)
-            for kind, number in self._older(oldest_us, newest):
+            for kind, number in self._older(oldest_us, newest) if is_tidying else ():
                 _delete(transaction, kind, number)
             if examples is not None:
                 transaction.put(_EXAMPLES, _encoded(examples))
@@ -311,15 +322,20 @@ class JoinStore:
             transaction.put(_STATE, state.encode())
 
         self._write(save)
-        for place in self._older(oldest_us, newest):
-            del self._newest_us[place]
+        if is_tidying:
+            for place in self._older(oldest_us, newest):
+                del self._newest_us[place]
+            # Mapping the file anew releases the pages that were read, which count as the process's memory.
+            self._write(lambda _: None, remap=True)
 
-    def _write(self, change: Callable[[Any], object]) -> None:
+    def _write(self, change: Callable[[Any], object], *, remap: bool = False) -> None:
         """Apply a change in one durable transaction, or not at all. Raises JoinStoreError.
 
         change: takes the transaction. It is called again if the map was too small.
         """
         try:
+            if remap:
+                self._environment.set_mapsize(self._environment.info()["map_size"])
             while True:
                 try:
                     with self._environment.begin(write=True) as transaction:
@@ -340,16 +356,22 @@ class JoinStore:
         by_segment: dict[int, list[pa.RecordBatch]] = {}
         for shown, rows in changes.shown:
             by_segment.setdefault(shown.segment, []).append(rows)
-        for number in full.keys() - set(changes.gone):
+        merged = {
+            number
+            for number in full.keys() - set(changes.gone)
+            if len(_piece_keys(transaction, _PAYLOAD, number)) > _MOST_PIECES
+        }
+        for number in merged:
             _delete(transaction, _PAYLOAD, number)
-            transaction.put(_key(_PAYLOAD, number, 0), _encoded(full[number]))
+            transaction.put(_key(_PAYLOAD, number, 0), _compressed(full[number]))
             for kind in (_KEYS, _ACTIONS):
-                parts = [data for _, data in _parts(transaction, kind, number)]
+                parts = _pieces(transaction, kind, number)
                 if len(parts) > 1:
                     _delete(transaction, kind, number)
                     transaction.put(_key(kind, number, 0), b"".join(parts))
-        for number in by_segment.keys() - full.keys() - set(changes.gone):
-            self._add(transaction, _PAYLOAD, number, _encoded(concatenated(by_segment[number])))
+        for number in by_segment.keys() - merged - set(changes.gone):
+            piece = _compressed(concatenated(by_segment[number]))
+            transaction.put(_key(_PAYLOAD, number, self._part), piece)
 
     def _add(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
         key = _key(kind, segment, self._part)
@@ -385,36 +407,43 @@ def _number(key: bytes) -> int:
     return int(_PLACE.unpack_from(key, 1)[0])
 
 
-def _keys(transaction: Any, kind: bytes) -> Iterator[bytes]:
+def _keys(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     cursor = transaction.cursor()
-    if cursor.set_range(_key(kind, 0, 0)):
-        for key in cursor.iternext(keys=True, values=False):
-            if key[:1] != kind:
-                return
-            yield key
+    if not cursor.set_range(first):
+        return []
+    return list(takewhile(last.__ge__, cursor.iternext(keys=True, values=False)))
 
 
-def _parts(transaction: Any, kind: bytes, segment: int) -> list[tuple[bytes, bytes]]:
-    cursor = transaction.cursor()
-    found = []
-    if cursor.set_range(_key(kind, segment, 0)):
-        for key, data in cursor:
-            if key > _key(kind, segment, _LAST_PART) or len(key) != 1 + _PLACE.size:
-                break
-            found.append((key, data))
-    return found
+def _piece_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
+    return _keys(transaction, _key(kind, segment, 0), _key(kind, segment, _LAST))
+
+
+def _pieces(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
+    return [transaction.get(key) for key in _piece_keys(transaction, kind, segment)]
 
 
 def _delete(transaction: Any, kind: bytes, segment: int) -> None:
-    for key, _ in _parts(transaction, kind, segment):
+    for key in _piece_keys(transaction, kind, segment):
         transaction.delete(key)
 
 
-def _encoded(rows: pa.RecordBatch) -> bytes:
+def _encoded(rows: pa.RecordBatch) -> memoryview:
+    """Serialize rows that are kept too briefly to be worth compressing."""
+    counter = pa.MockOutputStream()
+    with pa.ipc.new_stream(counter, rows.schema) as writer:
+        writer.write_batch(rows)
+    # A buffer that grows would be copied several times.
+    buffer: Any = pa.allocate_buffer(counter.size())
+    with pa.ipc.new_stream(pa.FixedSizeBufferWriter(buffer), rows.schema) as writer:
+        writer.write_batch(rows)
+    return memoryview(buffer)
+
+
+def _compressed(rows: pa.RecordBatch) -> memoryview:
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, rows.schema, options=_COMPRESSED) as writer:
         writer.write_batch(rows)
-    return sink.getvalue().to_pybytes()
+    return memoryview(sink.getvalue())
 
 
 def _decoded(data: bytes) -> pa.RecordBatch:

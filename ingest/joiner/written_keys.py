@@ -1,63 +1,119 @@
 """The keys of finished impressions, kept to detect duplicates.
 
 A duplicate has the same event time as the original, so a lookup searches only the bucket for that time.
+Only impressions that arrive after their window are looked up, so most keys can wait in temporary files.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import weakref
+from contextlib import suppress
+from itertools import pairwise
+from typing import IO, TYPE_CHECKING
 
 import numpy as np
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from trilith.base.arrays import I64, U64, Bool
+
+    # Opens an empty, unbuffered temporary file. Raises OSError.
+    Spill = Callable[[], IO[bytes]]
 
 # Keys expire in buckets, each an eighth of the retention time.
 _PARTS = 8
+# A sorted run of this many keys is moved to the bucket's file.
+SPILLED_KEYS = 1 << 18
 
 
 class WrittenKeys:
     """A set of 64-bit impression keys, grouped by event time so that old keys can expire. Not thread-safe."""
 
-    def __init__(self, remember_us: int) -> None:
+    def __init__(self, remember_us: int, spill: Spill | None = None) -> None:
+        """Create an empty set. Without `spill`, or if its disk is full, all keys stay in memory."""
         self._part_us = max(1, remember_us // _PARTS)
-        # For each bucket, sorted arrays that are each at most half as long as the previous one.
-        self._runs: dict[int, list[U64]] = {}
+        self._spill = spill
+        self._buckets: dict[int, _Bucket] = {}
 
     def add(self, keys: U64, shown_us: I64) -> None:
         """Add the keys, uint64[n], of impressions shown at `shown_us`, int64[n]."""
-        parts = shown_us // self._part_us
-        for part in np.unique(parts).tolist():
-            runs = self._runs.setdefault(part, [])
-            run = np.sort(keys[parts == part])
-            while runs and len(runs[-1]) < 2 * len(run):
-                run = np.sort(np.concatenate([runs.pop(), run]), kind="stable")
-            runs.append(run)
+        for part, rows in self._by_bucket(shown_us):
+            if part not in self._buckets:
+                self._buckets[part] = _Bucket(self._spill)
+            self._buckets[part].add(keys[rows])
 
     def contains(self, keys: U64, shown_us: I64) -> Bool:
         """Return a mask of the keys that were added with these times."""
         found = np.zeros(len(keys), np.bool_)
-        parts = shown_us // self._part_us
-        for part in np.unique(parts).tolist():
-            own = np.flatnonzero(parts == part)
-            for run in self._runs.get(part, ()):
-                found[own] |= _is_in(keys[own], run)
+        for part, rows in self._by_bucket(shown_us):
+            if part in self._buckets:
+                found[rows] = self._buckets[part].contains(keys[rows])
         return found
 
     def contains_ever(self, keys: U64) -> Bool:
         """Return a mask of the keys that were added with any time."""
         found = np.zeros(len(keys), np.bool_)
-        for runs in self._runs.values():
-            for run in runs:
-                found |= _is_in(keys, run)
+        for bucket in self._buckets.values():
+            found |= bucket.contains(keys)
         return found
 
     def forget(self, shown_before_us: int) -> None:
         """Drop the buckets whose impressions were all shown before the given time."""
-        for part in [p for p in self._runs if (p + 1) * self._part_us <= shown_before_us]:
-            del self._runs[part]
+        for part in [p for p in self._buckets if (p + 1) * self._part_us <= shown_before_us]:
+            del self._buckets[part]
+
+    def _by_bucket(self, shown_us: I64) -> Iterator[tuple[int, slice | Bool]]:
+        parts = shown_us // self._part_us
+        if len(parts) and (parts == parts[0]).all():
+            yield int(parts[0]), slice(None)
+        else:
+            yield from ((part, parts == part) for part in np.unique(parts).tolist())
 
 
-def _is_in(keys: U64, run: U64) -> Bool:
-    found: Bool = run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
-    return found
+class _Bucket:
+    """A set of keys, stored as sorted runs."""
+
+    def __init__(self, spill: Spill | None) -> None:
+        self._spill = spill
+        # The runs in memory, each at most half as long as the previous one.
+        self._runs: list[U64] = []
+        # The file of the other runs, and their bounds in it.
+        self._file: IO[bytes] | None = None
+        self._bounds = [0]
+
+    def add(self, keys: U64) -> None:
+        merged = [keys]
+        size = len(keys)
+        while self._runs and len(self._runs[-1]) < 2 * size:
+            merged.append(self._runs.pop())
+            size += len(merged[-1])
+        run = np.concatenate(merged)
+        run.sort()
+        if size < SPILLED_KEYS or not self._save(run):
+            self._runs.append(run)
+
+    def contains(self, keys: U64) -> Bool:
+        runs = self._runs
+        if self._file is not None and len(self._bounds) > 1:
+            # A mapping that was kept would accumulate resident pages.
+            saved = np.asarray(np.memmap(self._file, np.uint64, "r", shape=self._bounds[-1]))
+            runs = [*runs, *(saved[begin:end] for begin, end in pairwise(self._bounds))]
+        found = np.zeros(len(keys), np.bool_)
+        for run in runs:
+            found |= run[np.minimum(np.searchsorted(run, keys), len(run) - 1)] == keys
+        return found
+
+    def _save(self, run: U64) -> bool:
+        """Append a run to the file, and return whether that succeeded."""
+        if self._spill is None:
+            return False
+        with suppress(OSError):  # the next commit reports a full disk
+            if self._file is None:
+                self._file = self._spill()
+                weakref.finalize(self, self._file.close)
+            self._file.seek(self._bounds[-1] * run.itemsize)
+            if self._file.write(run.data) == run.nbytes:
+                self._bounds.append(self._bounds[-1] + len(run))
+                return True
+        return False

@@ -197,13 +197,20 @@ class MicroBatch:
 
     def only(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""
-        chosen = np.zeros(len(self.places), np.bool_)
-        chosen[rows] = True
+        if len(rows) == len(self.places):
+            return self
+        first = int(rows[0]) if len(rows) else 0
+        if not len(rows) or rows[-1] - first == len(rows) - 1:
+            columns = self.columns.slice(first, len(rows))
+        else:
+            chosen = np.zeros(len(self.places), np.bool_)
+            chosen[rows] = True
+            columns = where(self.columns, chosen)
         has_lists = self.items is not None or (self.places[1:] == self.places[:-1]).any()
         return replace(
             self,
             places=self.places[rows],
-            columns=where(self.columns, chosen),
+            columns=columns,
             event_ts_us=self.event_ts_us[rows],
             slates=self.slates_at(rows),
             items=self.item_indices()[rows] if has_lists else None,
