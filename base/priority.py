@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
+
+from trilith.base.machine import thread_names
 
 # High enough that a waking thread does not preempt training. It still gets a tenth of a busy core.
 _SAVING = 10
@@ -25,6 +28,15 @@ def run_behind_serving() -> None:
     Training threads use this so that they do not delay shards, serving replicas or the coordinator.
     """
     _give_way(_LEARNING)
+
+
+def run_process_behind_serving() -> None:
+    """Give all current and future threads of this process a lower CPU priority than its serving processes."""
+    for thread in thread_names():
+        with suppress(OSError):  # the thread has ended
+            os.setpriority(
+                os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + _LEARNING
+            )
 
 
 def _give_way(niceness: int) -> None:

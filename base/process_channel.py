@@ -9,8 +9,11 @@ from __future__ import annotations
 import mmap
 import os
 import pickle
+import resource
+import select
 import socket
 import struct
+import sys
 from array import array
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
@@ -25,6 +28,20 @@ MOST_FILES = 252
 _ALIGNED_BYTES = 64
 # Linux's struct ucred: process, user and group ID.
 _CREDENTIALS = "3i"
+
+
+def has_memory_files() -> bool:
+    """Return whether this process can create in-memory files of any size, as channels and shared rows need."""
+    if (
+        sys.platform != "linux"
+        or resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
+    ):
+        return False
+    try:
+        os.close(os.memfd_create("trilith-probe", os.MFD_CLOEXEC))
+    except (AttributeError, OSError):
+        return False
+    return True
 
 
 class Parcel:
@@ -122,6 +139,12 @@ class ProcessChannel:
             return _opened(parcel), others
         finally:
             os.close(parcel)
+
+    def wait_closed(self) -> None:
+        """Block until the other process has exited or ended the channel. Any thread may call this."""
+        poll = select.poll()
+        poll.register(self._end, select.POLLRDHUP)
+        poll.poll()
 
     def leave(self) -> None:
         """Close this process's copy of the socket after a fork. The parent's copy stays open."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     # Identifies a version of a file, even behind a symlink that was retargeted.
@@ -13,12 +13,16 @@ if TYPE_CHECKING:
 
 # The number of forced reloads that this process has been asked for.
 _requested = 0
+# Functions that pass a forced reload on to child processes.
+reload_listeners: list[Callable[[], None]] = []
 
 
 def read_all_again() -> None:
     """Treat all watched files as changed, for file systems without reliable modification times."""
     global _requested  # noqa: PLW0603  # a signal is for the whole process
     _requested += 1
+    for listener in tuple(reload_listeners):
+        listener()
 
 
 class WatchedFiles:

@@ -114,7 +114,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
         raise typer.BadParameter(
             "a recommender needs all its state in each server; remove --part and --parts"
         )
-    if (part or addresses) and config.processes > 1:
+    if (part or addresses) and config.is_multiprocess:
         raise typer.BadParameter(
             f"serve.processes is {config.processes}, but --part and --parts need a single process: set "
             "it to 1, and start several servers"
@@ -132,7 +132,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
             options.checkpoint,
             clock,
             reporter.notify,
-            shared=config.processes > 1,
+            shared=config.is_multiprocess,
             buckets=buckets,
         )
         with ExitStack() as ends:

@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -54,15 +54,22 @@ def planned(
 
 @contextmanager
 def served_job(
-    job_file: Path, *, http: str | None, replicas: int | None = None, shares_ports: bool = False
+    job_file: Path,
+    *,
+    http: str | None,
+    replicas: int | None = None,
+    shares_ports: bool = False,
+    trains: bool = False,
 ) -> Iterator[LoadedJob]:
     """Load a job file, and answer health checks on the job's ports until the real servers start.
 
     Call this before starting any thread, because it may fork. `http` and `replicas` override the job file.
+    `trains` is True if this process will also train.
     """
     from trilith.job.document import ErrorLocations, read_document
     from trilith.job.job_file import checked_job
     from trilith.job.resolve_runtime import serve_section
+    from trilith.job.resolve_serving import why_in_threads
     from trilith.serving.server.startup import starting
 
     document = read_document(job_file, os.environ)
@@ -70,12 +77,14 @@ def served_job(
         document = document.changed(("serve", "http"), http)
     job = checked_job(document, os.environ)
     config = serve_section(job, ErrorLocations(job.document), replicas)
-    if config.processes > 1:
-        from trilith.serving.multiprocess.early_fork import fork_early
+    with ExitStack() as stack:
+        if config.is_multiprocess or (trains and not why_in_threads(job.settings)):
+            from trilith.serving.multiprocess.early_fork import fork_early, stop_forked
 
-        for _ in range(max(1, config.replicas)):
-            fork_early()
-    with starting(replace(config, shares_port=shares_ports).servers):
+            stack.callback(stop_forked)
+            for _ in range(max(1, config.replicas)):
+                fork_early()
+        stack.enter_context(starting(replace(config, shares_port=shares_ports).servers))
         yield job
 
 

@@ -165,12 +165,14 @@ def serve(
             if not quiet:
                 typer.echo(f"{job_file}: stopped", err=True)
             return
-        with served_job(job_file, http=http, shares_ports=wait) as job:
+        with served_job(job_file, http=http, shares_ports=wait, trains=True) as job:
             plan = planned(
                 job, store=store, init_from=init_from, keep_going=keep_going, follow=True
             )
             from trilith.cli.serve_local import serve_locally
+            from trilith.job.resolve_serving import with_serving_process
 
+            plan = with_serving_process(plan, job.settings)
             wanted = resume_spec(plan, from_epoch, reset)
             serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
         if not quiet:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
+from trilith.base.priority import run_process_behind_serving
 from trilith.base.rpc.tracing import start_tracing
 from trilith.base.units import Routine
 from trilith.cli.reporter import reporting
@@ -18,6 +19,9 @@ from trilith.cluster.fleet.job_ports import share_ports
 from trilith.cluster.fleet.job_processes import stop_together
 from trilith.cluster.fleet.local.waiting import WaitingProcess
 from trilith.ingest.errors import SourceError, UnusableDataError
+from trilith.serving.multiprocess.child import ServingProcessSpec
+from trilith.serving.multiprocess.early_fork import warm_up_forked
+from trilith.serving.replica.row_store import stores_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,6 +41,8 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
         reporting(plan.name, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):
+        if plan.serve.in_child:
+            _warm_up_child(plan)
         run: LocalRun | None
         if not wait:
             run = local_run(plan, reporter, wanted, serve=True, stop=signals.stop)
@@ -58,7 +64,19 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
                 return
         with started(run, reporter):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
+            if all(one.in_child for one in run.fleet.replica_processes):
+                run_process_behind_serving()
             _train(run, signals, reporter)
+
+
+def _warm_up_child(plan: Plan) -> None:
+    """Let the fork server of the serving process load the model's kernels in the background."""
+    features, tables = plan.examples.features, stores_of(plan.shards)
+    warm_up_forked(
+        ServingProcessSpec(
+            features, plan.make_model, plan.name, plan.name, tables, plan.serve, None, None
+        )
+    )
 
 
 def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:

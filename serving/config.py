@@ -96,6 +96,9 @@ class ServingConfig:
     beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen on the same ports.
     shares_port: bool = False
+    # Whether each replica serves from one child process, and if `processes` is None, why it does not.
+    in_child: bool = False
+    why_in_threads: str = ""
     # The tracing settings for child processes (base.rpc.tracing).
     tracing: TracingSection | None = None
 
@@ -142,13 +145,15 @@ class ServingConfig:
         default=0.25,
     )
     threads: int = key("Number of request threads per replica.", 8, ge=1, le=1_024, default=4)
-    processes: int = key(
+    processes: int | None = key(
         "Number of serving processes per replica. They share its port and one copy of the embeddings. "
-        "`threads` and the limits apply to each process. Linux only.",
+        "`threads` and the limits apply to each process. More than one requires Linux. With 1, a "
+        "single-process job serves from threads of the process that trains. If null, it serves from one "
+        "child process where possible.",
         4,
         ge=1,
         le=256,
-        default=1,
+        default=None,
     )
     max_candidates: int = key(
         "Maximum number of candidates per request. Larger requests are rejected.",
@@ -237,7 +242,7 @@ class ServingConfig:
             "max_concurrent_requests",
             "processes",
         ):
-            if getattr(self, name) < 1:
+            if getattr(self, name) is not None and getattr(self, name) < 1:
                 raise ConfigError(f"{name} is {getattr(self, name)}; it must be at least 1")
         for name in ("port", "http_port", "metrics_port"):
             port = getattr(self, name)
@@ -260,6 +265,11 @@ class ServingConfig:
                 "authentication; add tokens or tls.client_ca, set anonymous if a proxy authenticates "
                 "clients, or listen on 127.0.0.1"
             )
+
+    @property
+    def is_multiprocess(self) -> bool:
+        """Whether each replica has several serving processes."""
+        return (self.processes or 1) > 1
 
     @property
     def ports(self) -> dict[str, tuple[str, int]]:

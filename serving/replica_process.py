@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import threading
 import uuid
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.rows import ALL_BUCKETS
+from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
+from trilith.serving.multiprocess.sole_process import SoleProcessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.follower import replica_status
@@ -96,7 +99,7 @@ class ReplicaProcess:
             first,
             clock,
             make_model=make_model,
-            shared=config.processes > 1,
+            shared=config.is_multiprocess or config.in_child,
             buckets=buckets,
             awaits_catch_up=True,
         )
@@ -141,7 +144,7 @@ class ReplicaProcess:
         )
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
-        self._models: ModelSet | None = None
+        self._models: ModelSet | SoleProcessServer | None = None
         self._is_listening = self._is_withdrawn = False
         self._opening = threading.Lock()
         # The reason why the server failed to start, if it did.
@@ -179,20 +182,36 @@ class ReplicaProcess:
         return self._is_listening and self.replica.ready and not self._is_withdrawn
 
     @property
+    def in_child(self) -> bool:
+        """Whether child processes answer the requests, rather than threads of this process."""
+        return self.server is not None and not isinstance(self.server, PredictServer)
+
+    @property
     def stop_s(self) -> float:
         """The longest time that stop() can take."""
         return self._notice_s + self._config.grace_s + _STOP_S
 
     def start(self) -> None:
         """Start serving, sending heartbeats and fetching model updates. Raises ServerStartError."""
-        start = start_with_port_fallback if self._any_port else start_server
-        server = start(self._predictor, self._clock, self._config, self._impressions)
+        server: AnyServer | None = self._child_server()
+        if server is None:
+            start = start_with_port_fallback if self._any_port else start_server
+            server = start(self._predictor, self._clock, self._config, self._impressions)
+        else:
+            try:
+                server.start()
+            except BaseException:
+                server.stop(0)
+                raise
         self._is_listening = True
         self._begin(server)
 
     def start_without_listening(self) -> None:
         """Start heartbeats and replication, but accept no connections until listen() is called."""
-        self._begin(server_of(self._predictor, self._clock, self._config, self._impressions))
+        self._begin(
+            self._child_server()
+            or server_of(self._predictor, self._clock, self._config, self._impressions)
+        )
 
     def start_when_ready(self) -> None:
         """Start the replica, and accept connections once its model is loaded. Heartbeats report errors."""
@@ -205,13 +224,18 @@ class ReplicaProcess:
 
         Raises ServerStartError, or the errors of Predictor.predict().
         """
-        if isinstance(self.server, PredictServer):
+        if isinstance(self.server, PredictServer | SoleProcessServer):
             self.server.get_ready()
         with self._opening:
             if self.server is not None and not self._is_listening and not self._is_withdrawn:
                 self.server.start()
                 self._is_listening = True
         self.nudge()
+
+    def wait_serving(self, timeout_s: float) -> None:
+        """Wait until a model that the replica has loaded has also reached its serving process, if it has one."""
+        if isinstance(self.server, SoleProcessServer) and self.replica.ready:
+            self.server.wait_serving(timeout_s)
 
     def stay_behind(self) -> None:
         """Stop heartbeats and model updates after training has ended, but keep serving until stop()."""
@@ -243,20 +267,23 @@ class ReplicaProcess:
     def hello(self) -> ReplicaHeartbeat:
         # Omit heartbeat failures, since they are over once the coordinator reads this.
         fault = self._fault or self.replication.fault
-        exchange = self._exchange
+        exchange, server = self._exchange, self.server
+        status = replica_status(self.address, self.replica, self.replication.follower, fault)
+        # After the status, because this waits until a child process serves that model version.
+        models = None if self._models is None else self._models.report()
+        if isinstance(server, SoleProcessServer) and not server.serving:
+            status = replace(status, ready=False)
         return ReplicaHeartbeat(
             replica=self._number,
             process=self.process,
             node=self._node,
             fingerprint=self._fingerprint,
             shards=self.replica.shards,
-            status=replica_status(self.address, self.replica, self.replication.follower, fault),
+            status=status,
             part=None if exchange is None else exchange.part,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
-            models=ModelsReport(models=(status_of(self._predictor, 0),))
-            if self._models is None
-            else self._models.report(),
+            models=models or ModelsReport(models=(status_of(self._predictor, 0),)),
             counts=ReplicaCounts(
                 RequestCounts() if self.server is None else self.server.requests(),
                 self.replica.blocks_applied,
@@ -267,12 +294,31 @@ class ReplicaProcess:
     def _reached_as(self, host: str) -> str:
         return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
 
+    def _child_server(self) -> SoleProcessServer | None:
+        """Start the child process that serves, or return None if this replica has none."""
+        if not self._config.in_child:
+            return None
+        server = SoleProcessServer(
+            self._predictor, self._clock, self._config, self._impressions, self.nudge
+        )
+        try:
+            server.launch()
+        except (ServerStartError, OSError) as error:
+            server.stop(0)
+            logger.warning("%s; serving from threads of this process instead", error)
+            why = "the serving process did not start"
+            self._config = replace(self._config, in_child=False, why_in_threads=why)
+            return None
+        return server
+
     def _begin(self, server: AnyServer) -> None:
         self.server = server
         if self._exchange is not None:
             self._exchange.start()
         if isinstance(server, PredictServer):
             self._models = ModelSet(self._predictor, server, self._clock, self.nudge)
+        elif isinstance(server, SoleProcessServer):
+            self._models = server
         self.replica.when_ready(self.nudge)
         self._thread.start()
 
@@ -348,7 +394,7 @@ class ReplicaProcess:
         if self._exchange is not None:
             self._exchange.stop()  # 2
         self.replication.stop()  # 3
-        if self._models is not None:
+        if isinstance(self._models, ModelSet):
             self._models.stop()
         self._ended.set()
 

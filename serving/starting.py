@@ -28,7 +28,7 @@ def server_of(
     impressions: ImpressionSink | None = None,
 ) -> AnyServer:
     """Create a single-process or multi-process server without starting it."""
-    kind = PredictServer if config.processes == 1 else MultiprocessServer
+    kind = MultiprocessServer if config.is_multiprocess else PredictServer
     return kind(predictor, clock, config, impressions)
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from opentelemetry.trace import Span, Tracer, TracerProvider
 
+_FLUSH_MS = 1_000
 _OURS = "/trilith."
 _CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 _starting = threading.Lock()
@@ -72,6 +73,11 @@ def start_tracing(spec: TracingSection | None, job: str) -> None:
         )
         made.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(endpoint=spec.endpoint)))
         trace.set_tracer_provider(made)
+
+
+def flush_traces() -> None:
+    """Export the finished spans now. A forked process must call this, because it runs no exit handlers."""
+    getattr(provider(), "force_flush", lambda _: None)(_FLUSH_MS)
 
 
 def provider() -> TracerProvider | None:

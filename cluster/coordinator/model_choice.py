@@ -29,7 +29,7 @@ def check_servers(job: CoordinatorContext) -> None:
     serve = job.plan.serve
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
-    if serve.processes > 1:
+    if serve.is_multiprocess:
         raise SpecError(
             "serving several models requires serve.processes: 1; if one process is too slow, raise "
             "serve.replicas instead"

@@ -73,7 +73,7 @@ def share_ports(plan: Plan, claims: ExitStack) -> None:
 
     Raises ServerStartError if an unrelated process has one of the ports.
     """
-    if plan.store is None or plan.serve.processes > 1:
+    if plan.store is None or plan.serve.is_multiprocess:
         JobPorts(plan, "serve").release()  # these ports are not shared
         return
     for key, host, port in _addresses(plan, "serve"):

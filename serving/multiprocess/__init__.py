@@ -1,4 +1,4 @@
-"""Serve one replica from several processes.
+"""Serve one replica from child processes.
 
-Interface: `process_pool.MultiprocessServer` and `early_fork.fork_early`.
+Interface: `process_pool.MultiprocessServer`, `sole_process.SoleProcessServer` and `early_fork`.
 """

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import os
-import queue
 import signal
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.allocator import return_freed_memory
 from trilith.base.clock import SystemClock
-from trilith.base.rpc.tracing import start_tracing
+from trilith.base.process_channel import ProcessChannel
+from trilith.base.rpc.tracing import flush_traces, start_tracing
 from trilith.serving.errors import ServerStartError
+from trilith.serving.multiprocess.impression_channel import send_impressions
 from trilith.serving.multiprocess.process_messages import (
     Begun,
-    ImpressionBatch,
     MetricsReport,
     ServedSet,
     Serving,
@@ -27,7 +27,6 @@ from trilith.serving.multiprocess.process_messages import (
     Stop,
     Stopped,
     Withdraw,
-    Written,
 )
 from trilith.serving.multiprocess.shared_model import AttachedRows
 from trilith.serving.multiprocess.shared_port import is_served
@@ -44,9 +43,6 @@ from trilith.serving.server.server import PredictServer
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    import pyarrow as pa
-
-    from trilith.base.process_channel import ProcessChannel
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.serving.config import ImpressionSettings, ServingConfig
@@ -63,8 +59,8 @@ class ServingProcessSpec:
     """The configuration of a request-serving process, apart from the weights.
 
     name: The model's name in requests. model: Its name in model updates. tables: Row store factories.
-    config: The server settings, with a shared port. orphaned_s: How long to keep serving after the parent
-        process dies, unless a new replica takes over the port.
+    config: The server settings, with fixed ports. orphaned_s: How long to keep serving after the parent
+        process dies, unless a new replica takes over the port. It is None for a replica's sole process.
     """
 
     features: FeatureSpec
@@ -74,7 +70,12 @@ class ServingProcessSpec:
     tables: Mapping[str, TableStores]
     config: ServingConfig
     impressions: ImpressionSettings | None
-    orphaned_s: float
+    orphaned_s: float | None
+
+    @property
+    def is_sole(self) -> bool:
+        """Whether this is the only serving process of its replica."""
+        return self.orphaned_s is None
 
     def predictor(self, replica: Replica) -> Predictor:
         return Predictor(self.features, self.make_model, replica, SystemClock(), name=self.name)
@@ -97,86 +98,89 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
     ).warm_up_model()
 
 
-def respond(channel: ProcessChannel, spec: ServingProcessSpec) -> None:
-    """Serve requests in a child process until the parent process sends a Stop message over `channel`.
+class ServingChild:
+    """One of a replica's serving processes, which serves until the parent process sends a Stop message.
 
-    If the parent dies, keep serving the current weights until a new replica takes over the port, for at most
-    spec.orphaned_s.
+    If the parent dies, the process keeps serving the current weights until a new replica takes over the port,
+    for at most spec.orphaned_s.
     """
-    parent = channel.maker
-    return_freed_memory()
-    start_tracing(spec.config.tracing, spec.name)
-    replica = Replica(spec.model, {}, SystemClock())
-    written: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 
-    def write(records: pa.RecordBatch) -> None:
-        channel.send(ImpressionBatch(records))
-        error = written.get()
-        if error is not None:
-            raise OSError(error)
+    def __init__(self, channel: ProcessChannel, spec: ServingProcessSpec) -> None:
+        self._channel, self._spec, self._parent = channel, spec, channel.maker
+        start_tracing(spec.config.tracing, spec.name)
+        self._replica = Replica(spec.model, {}, SystemClock())
+        self._predictor = spec.predictor(self._replica)
+        self._rows = AttachedRows()
+        self._files: dict[int, int] = {}
+        self._for_parent: list[int] = []
+        sink = None
+        if spec.impressions is not None:
+            ours, theirs = ProcessChannel.pair()
+            self._for_parent.append(theirs.detach())
+            sink = ImpressionSink(spec.impressions, partial(send_impressions, ours))
+        self._server = PredictServer(
+            self._predictor, SystemClock(), spec.config, sink, is_warmed_up=not spec.is_sole
+        )
 
-    sink = None if spec.impressions is None else ImpressionSink(spec.impressions, write)
-    server = PredictServer(
-        spec.predictor(replica), SystemClock(), spec.config, sink, is_warmed_up=True
-    )
-    try:
-        channel.send(Begun())
-        threading.Thread(target=_count, args=(channel, server), daemon=True).start()
-        _obey(channel, replica, server, written)
-    except ServerStartError as error:
-        channel.send(StartFailed(str(error)))
-    except (EOFError, OSError):
-        written.put("the process that writes impressions has died")
-        if replica.ready:
-            _outlive(server, spec, parent)
+    def run(self) -> None:
+        """Handle the parent process's messages until Stop."""
+        channel = self._channel
+        try:
+            channel.send(Begun(), self._for_parent)
+            for file in self._for_parent:
+                os.close(file)
+            threading.Thread(target=self._pulse, daemon=True).start()
+            while True:
+                message, files = channel.receive()
+                match message:
+                    case SharedSegments(numbers):
+                        self._files.update(zip(numbers, files, strict=True))
+                    case Stop(grace_s):
+                        finished = self._server.stop(grace_s)
+                        self._report()
+                        flush_traces()
+                        channel.send(Stopped(finished))
+                        return
+                    case _:
+                        self._obey(message)
+        except ServerStartError as error:
+            channel.send(StartFailed(str(error)))
+        except (EOFError, OSError):
+            if self._replica.ready:
+                self._outlive()
 
-
-def _obey(
-    channel: ProcessChannel,
-    replica: Replica,
-    server: PredictServer,
-    written: queue.SimpleQueue[str | None],
-) -> None:
-    """Handle the parent process's messages until Stop. Raises EOFError or OSError if the parent dies.
-
-    The server starts listening only once it has a model, which may raise ServerStartError. Otherwise Linux
-    would route connections to this process before it can serve them.
-    """
-    rows, files = AttachedRows(), dict[int, int]()
-    while True:
-        message, more = channel.receive()
+    def _obey(self, message: object) -> None:
         match message:
-            case SharedSegments(numbers):
-                files.update(zip(numbers, more, strict=True))
             case ServedSet(shards):
-                is_first = not replica.ready
-                replica.switch(rows.shard_set(list(shards), files))
-                while files:
-                    os.close(files.popitem()[1])
+                is_first = not self._replica.ready
+                self._replica.switch(self._rows.shard_set(list(shards), self._files))
+                while self._files:
+                    os.close(self._files.popitem()[1])
                 if is_first:
-                    server.start()
-                    channel.send(Serving())
-            case Written(error):
-                written.put(error)
+                    self._on_first_model()
+                    self._channel.send(Serving())
             case Withdraw():
-                server.withdraw()
-            case Stop(grace_s):
-                channel.send(Stopped(server.stop(grace_s)))
-                return
+                self._server.withdraw()
 
+    def _on_first_model(self) -> None:
+        """Listen only now, because Linux would route connections here before they can be served."""
+        self._server.start()
 
-def _count(channel: ProcessChannel, server: PredictServer) -> None:
-    with suppress(OSError):
-        while not server.wait(_COUNT_S):
-            channel.send(MetricsReport(list(server.metrics.registry.collect())))
+    def _pulse(self) -> None:
+        with suppress(OSError):
+            while not self._server.wait(_COUNT_S):
+                self._report()
 
+    def _report(self) -> None:
+        self._channel.send(MetricsReport(list(self._server.metrics.registry.collect())))
 
-def _outlive(server: PredictServer, spec: ServingProcessSpec, parent: int) -> None:
-    """Keep serving after the parent process dies, until a new replica takes over or a timeout passes."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
-    clock = SystemClock()
-    until_s = clock.monotonic_s() + spec.orphaned_s
-    host, port = spec.config.host, spec.config.port
-    while clock.monotonic_s() < until_s and not is_served(host, port, not_by=parent):
-        server.wait(_POLL_S)
-    server.stop()
+    def _outlive(self) -> None:
+        """Keep serving after the parent process dies, until a new replica takes over or a timeout passes."""
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no parent is left to stop this process
+        clock, config = SystemClock(), self._spec.config
+        until_s = clock.monotonic_s() + (self._spec.orphaned_s or 0.0)
+        while clock.monotonic_s() < until_s and not is_served(
+            config.host, config.port, not_by=self._parent
+        ):
+            self._server.wait(_POLL_S)
+        self._server.stop()

@@ -46,6 +46,13 @@ class ServingProcess:
         self.reported = newest
         return True
 
+    def offer(self, message: object) -> bool:
+        """Send a message unless that would block or the process has exited. Return whether it was sent."""
+        try:
+            return self.channel.send(message, wait=False)
+        except OSError:
+            return False
+
     def kill(self) -> None:
         """Kill the process, unless it has already exited."""
         with suppress(ProcessLookupError):

@@ -9,15 +9,20 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
+from trilith.base.forking import exit_with_parent
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import ProcessChannel
 from trilith.serving.multiprocess.fork_server import serve
 
 if TYPE_CHECKING:
     import socket
+
+    from trilith.serving.multiprocess.child import ServingProcessSpec
 
 # The only extra thread allowed. It belongs to pyarrow's allocator, which handles forks itself.
 _HARMLESS = "jemalloc_bg_thd"
@@ -32,6 +37,8 @@ class ForkedProcess:
         self.pid = pid
         self._waiting = threading.Lock()
         self._has_ended = False
+        # Whether warm_up_forked() has sent a model, to which the process has yet to reply.
+        self.is_warming_up = False
 
     def poll(self) -> int | None:
         """Return None while the process is running, and 0 once it has exited."""
@@ -60,7 +67,7 @@ class ForkedProcess:
 def fork_early() -> bool:
     """Create a fork server for later use by a ForkClient. Return False if other threads make forking unsafe.
 
-    Call this first in a command that will serve from several processes. If it returns False, the ForkClient
+    Call this first in a command that will serve from child processes. If it returns False, the ForkClient
     starts the fork server as a new interpreter instead.
     """
     if not _is_alone():
@@ -76,6 +83,24 @@ def fork_early() -> bool:
     return True
 
 
+def warm_up_forked(spec: ServingProcessSpec) -> None:
+    """Let the fork servers from fork_early() load a model's kernels while this process loads its own."""
+    for process, channel in _ready:
+        with suppress(OSError):  # the ForkClient reports a dead fork server
+            channel.send(sys.path)
+            channel.send(spec)
+            process.is_warming_up = True
+
+
+def stop_forked() -> None:
+    """Stop the fork servers from fork_early() that no ForkClient has taken."""
+    while found := take_forked():
+        process, channel = found
+        process.kill()
+        process.wait()
+        channel.end()
+
+
 def take_forked() -> tuple[ForkedProcess, ProcessChannel] | None:
     """Return the fork server from fork_early() and its channel, or None if already taken."""
     return _ready.pop() if _ready else None
@@ -88,7 +113,10 @@ def _is_alone() -> bool:
 def _serve(end: socket.socket) -> NoReturn:
     """Run the fork server in the forked child, after closing all inherited files except standard error."""
     try:
-        os.setsid()
+        exit_with_parent()
+        # Not a new session, which Linux would schedule as its own group regardless of priorities.
+        os.setpgid(0, 0)
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # logging must not suspend a background group
         nothing = os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
         os.dup2(nothing, 1)  # readers of the parent's stdout must see EOF

@@ -77,7 +77,10 @@ class ForkClient:
         if self._stopped:
             self._kill()
         try:
-            channel.send(sys.path)
+            if isinstance(self._process, ForkedProcess) and self._process.is_warming_up:
+                channel.receive()  # if that model failed, so will this one
+            else:
+                channel.send(sys.path)
             channel.send(self._spec)
             response = channel.receive()[0]
         except (OSError, EOFError) as error:

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.base.allocator import return_freed_memory
 from trilith.base.forking import serve_forks
-from trilith.serving.multiprocess.child import respond, warm_up_model
+from trilith.serving.multiprocess.child import ServingChild, warm_up_model
 from trilith.serving.multiprocess.process_messages import StartFailed
+from trilith.serving.multiprocess.sole_child import SoleChild
 
 if TYPE_CHECKING:
     from trilith.base.process_channel import ProcessChannel
@@ -28,7 +30,8 @@ def serve(channel: ProcessChannel | None = None) -> None:
         try:
             if isinstance(spec, Exception):
                 raise spec  # noqa: TRY301
-            warm_up_model(spec)
+            if not specs:  # otherwise warm_up_forked() has sent the model ahead
+                warm_up_model(spec)
         except Exception as error:
             logger.exception("serving processes cannot start")
             return StartFailed(f"{type(error).__name__}: {error}")
@@ -36,7 +39,15 @@ def serve(channel: ProcessChannel | None = None) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children as soon as they exit
         return None
 
-    serve_forks(prepare, lambda own: respond(own, specs[0]), channel)
+    def respond(own: ProcessChannel) -> None:
+        spec = specs[-1]
+        if spec.is_sole:
+            SoleChild(own, spec).run()
+        else:
+            return_freed_memory()
+            ServingChild(own, spec).run()
+
+    serve_forks(prepare, respond, channel)
 
 
 if __name__ == "__main__":

@@ -11,11 +11,15 @@ from prometheus_client import CollectorRegistry, Metric
 from trilith.serving.server.request_counts import request_counts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.serving.server.request_counts import RequestCounts
 
 _ADDED = ("counter", "histogram")
+_OF_LIVE = tuple(
+    f"trilith_replica_{name}"
+    for name in ("staleness_seconds", "newest_event_timestamp_seconds", "rows")
+)
 # A name and its labels, sorted.
 _Key = tuple[str, tuple[tuple[str, str], ...]]
 
@@ -23,7 +27,8 @@ _Key = tuple[str, tuple[tuple[str, str], ...]]
 class MergedMetrics:
     """A thread-safe collector that sums the counters of this process and its children, live or exited.
 
-    Gauges come from this process, which holds the model.
+    Gauges come from this process, which holds the job's own model, unless a child has loaded the live model.
+    refresh: Called before each scrape, to fetch the children's current metrics.
     """
 
     def __init__(self, own: CollectorRegistry) -> None:
@@ -32,11 +37,14 @@ class MergedMetrics:
         self._adding = threading.Lock()
         self._ended: Counter[_Key] = Counter()
         self._running: dict[int, Counter[_Key]] = {}
+        self._of_live: dict[str, Metric] = {}
+        self.refresh: Callable[[], object] = lambda: None
         self.registry.register(self)
 
-    def count(self, process: int, metrics: Sequence[Metric]) -> None:
-        """Replace the stored metrics of a child process with its latest totals."""
+    def count(self, process: int, metrics: Sequence[Metric], *, is_live: bool = False) -> None:
+        """Replace the stored metrics of a child process. is_live: Whether it holds the live model."""
         counted = _counts(metrics)
+        self._of_live = {one.name: one for one in metrics if is_live and one.name in _OF_LIVE}
         with self._adding:
             self._running[process] = counted
 
@@ -54,6 +62,7 @@ class MergedMetrics:
         )
 
     def collect(self) -> Iterator[Metric]:
+        self.refresh()
         own = list(self._own.collect())
         total = _counts(own)
         with self._adding:
@@ -61,7 +70,7 @@ class MergedMetrics:
                 total.update(counted)
         for metric in own:
             if metric.type not in _ADDED:
-                yield metric
+                yield self._of_live.get(metric.name, metric)
                 continue
             merged = Metric(metric.name, metric.documentation, metric.type)
             names = {sample.name for sample in metric.samples}

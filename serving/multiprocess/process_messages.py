@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    import pyarrow as pa
     from prometheus_client import Metric
 
     from trilith.serving.multiprocess.shared_model import SharedShard
+    from trilith.serving.server.served_models import ModelsReport
 
 
 # Sent by the parent process, which applies blocks.
@@ -43,11 +43,29 @@ class Stop:
     grace_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Written:
-    """The result of writing the last batch of impressions. `error` is None on success."""
+# Sent only to a replica's sole serving process, as is ServedModels.
 
-    error: str | None
+
+@dataclass(frozen=True, slots=True)
+class GetReady:
+    """Tells the serving process to warm up and to load its item catalog."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listen:
+    """Tells the serving process to accept connections, unless it already does."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reload:
+    """Tells the serving process to reload its tokens and certificates."""
+
+
+@dataclass(frozen=True, slots=True)
+class Poll:
+    """Requests a ProcessState with this number, which also confirms all earlier messages."""
+
+    number: int
 
 
 # Sent by the serving processes.
@@ -55,12 +73,12 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """A message from a serving process: it has started, and will accept connections once it has a model."""
+    """Reports that a serving process has started. It carries the channel for impressions, if any are logged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """A message in which a serving process tells its parent that it is now serving requests."""
+    """A message in which a serving process tells its parent that it has received its first model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +96,17 @@ class MetricsReport:
 
 
 @dataclass(frozen=True, slots=True)
-class ImpressionBatch:
-    """A message with impressions for the parent process to log. The parent replies with a Written message."""
+class ProcessState:
+    """The state of a replica's sole serving process.
 
-    records: pa.RecordBatch
+    poll: The number of the last Poll. awaits_live: See ModelSet. has_changed: The models have just changed.
+    """
+
+    poll: int
+    metrics: Sequence[Metric]
+    models: ModelsReport
+    awaits_live: bool
+    has_changed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

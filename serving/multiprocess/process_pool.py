@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import atexit
 import logging
+import socket
 import threading
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -23,10 +23,10 @@ from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.child import ServingProcessSpec
 from trilith.serving.multiprocess.child_handle import ServingProcess
 from trilith.serving.multiprocess.fork_client import ForkClient
+from trilith.serving.multiprocess.impression_channel import write_impressions
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.process_messages import (
     Begun,
-    ImpressionBatch,
     MetricsReport,
     ServedSet,
     Serving,
@@ -34,7 +34,6 @@ from trilith.serving.multiprocess.process_messages import (
     Stop,
     Stopped,
     Withdraw,
-    Written,
 )
 from trilith.serving.multiprocess.shared_model import shared
 from trilith.serving.multiprocess.shared_port import SharedPort
@@ -46,6 +45,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.config import ServingConfig
+    from trilith.serving.multiprocess.shared_port import BoundPort
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.shard_set import ShardSet
     from trilith.serving.server.impressions import ImpressionSink
@@ -61,15 +61,17 @@ _DELAYS = RetryDelays()
 # The delay before retrying to send the newest model to a process that reads too slowly.
 _SLOW_S = 0.05
 # Startup can take a minute if the model's kernels are not compiled yet.
-_START_S = 300.0
-# Each process sends metrics every second. One that is silent for _HUNG_S is hung but still gets connections.
-_PULSE_S, _HUNG_S = 1.0, 5.0
+START_S = 300.0
+# Each process sends metrics this often.
+_PULSE_S = 1.0
 # The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
+# The time allowed for writing the last impressions.
+_FLUSH_S = 5.0
 
 
 @dataclass(slots=True)
-class _Instance:
+class Instance:
     """The state of one supervised serving process across restarts. `process` is None while none is running.
 
     has_begun: A process has started at least once. has_finished: The last one finished all its requests.
@@ -87,6 +89,9 @@ class MultiprocessServer:
     Start and stop it from a single thread.
     """
 
+    # A process that is silent for this long is hung, but still gets connections.
+    _hung_s = 5.0
+
     def __init__(
         self,
         predictor: Predictor,
@@ -94,7 +99,7 @@ class MultiprocessServer:
         config: ServingConfig,
         impressions: ImpressionSink | None = None,
         *,
-        orphaned_s: float = ORPHANED_S,
+        orphaned_s: float | None = ORPHANED_S,
     ) -> None:
         """Create the server. See PredictServer for `impressions`, and ServingProcessSpec for `orphaned_s`."""
         if not shared_stores(predictor.replica.stores):
@@ -108,11 +113,11 @@ class MultiprocessServer:
         self._clock = clock
         self._impressions = impressions
         self._orphaned_s = orphaned_s
-        self._port: SharedPort | None = None
-        self._http_port: SharedPort | None = None
+        self._port: BoundPort | None = None
+        self._http_port: BoundPort | None = None
         self._fork_server: ForkClient | None = None
         self._page: WebServer | None = None
-        self._instances = [_Instance(number) for number in range(config.processes)]
+        self._instances = [Instance(number) for number in range(config.processes or 1)]
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
         self._newest: ShardSet | None = None
@@ -169,14 +174,8 @@ class MultiprocessServer:
         try:
             if config.tls is not None:
                 server_credentials(config.tls)
-            self._port = SharedPort(config.host, config.port)
-            if config.http_port is not None:
-                self._http_port = SharedPort(config.http_host, config.http_port)
-            if config.metrics_port is not None:
-                self._page = serve_metrics(
-                    config.metrics_host, config.metrics_port, self._merged.registry
-                )
-            self._fork_server = ForkClient(self._spec(self._port.port))
+            self._reserve()
+            self._fork_server = ForkClient(self._spec(self.port))
             atexit.register(self.stop, 0.0)
             self._begin(self._report)
             self._begin(self._end_hung)
@@ -186,7 +185,7 @@ class MultiprocessServer:
             with self._changed:
                 are_there = self._changed.wait_for(
                     lambda: self._fault or all(instance.has_begun for instance in self._instances),
-                    _START_S,
+                    START_S,
                 )
                 if self._fault or not are_there:
                     raise ServerStartError(
@@ -210,6 +209,7 @@ class MultiprocessServer:
             self._changed.notify_all()
         self._order(Stop(grace_s))
         until_s = self._clock.monotonic_s() + grace_s + _END_S
+        until_s += 0.0 if self._impressions is None else _FLUSH_S
         with self._changed:
             self._changed.wait_for(
                 lambda: not any(instance.process for instance in self._instances),
@@ -231,6 +231,24 @@ class MultiprocessServer:
         atexit.unregister(self.stop)
         return all(instance.has_finished for instance in self._instances)
 
+    def _reserve(self) -> None:
+        """Reserve the server's ports. Raises PortUnavailableError or ServerStartError."""
+        config = self.config
+        self._port = SharedPort(config.host, config.port)
+        if config.http_port is not None:
+            self._http_port = SharedPort(config.http_host, config.http_port)
+        self._serve_metrics()
+
+    def _serve_metrics(self) -> None:
+        config = self.config
+        if config.metrics_port is not None:
+            self._page = serve_metrics(
+                config.metrics_host,
+                config.metrics_port,
+                self._merged.registry,
+                shares_port=config.shares_port and self._orphaned_s is None,
+            )
+
     def _spec(self, port: int) -> ServingProcessSpec:
         predictor, replica = self._predictor, self._predictor.replica
         return ServingProcessSpec(
@@ -245,7 +263,7 @@ class MultiprocessServer:
                 http_port=self.http_port,
                 metrics_port=None,
                 processes=1,
-                shares_port=True,
+                shares_port=self.config.shares_port or self._orphaned_s is not None,
             ),
             impressions=None if self._impressions is None else self._impressions.settings,
             orphaned_s=self._orphaned_s,
@@ -258,7 +276,7 @@ class MultiprocessServer:
 
     # Each process slot has its own supervising thread.
 
-    def _keep(self, instance: _Instance) -> None:
+    def _keep(self, instance: Instance) -> None:
         """Run one serving process, and restart it with backoff whenever it exits, until shutdown."""
         failures = 0
         while True:
@@ -276,7 +294,7 @@ class MultiprocessServer:
                 wait_s = _DELAYS.after(failures) if failures > 1 else 0.0
                 self._changed.wait_for(lambda: self._stopping, wait_s)
 
-    def _attend(self, instance: _Instance) -> None:
+    def _attend(self, instance: Instance) -> None:
         """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
         assert self._fork_server is not None  # noqa: S101  # start() has made it
         channel, theirs = ProcessChannel.pair()
@@ -284,12 +302,15 @@ class MultiprocessServer:
             process = ServingProcess(self._fork_server.fork(theirs), channel)
         with self._changed:
             instance.process = process
+            self._greet(process)
             self._changed.notify_all()
         try:
             if self._stopping:
                 channel.send(Stop(0.0))
             while True:
-                message = channel.receive()[0]
+                message, files = channel.receive()
+                for file in files:
+                    self._write_impressions(file)
                 process.heard_s = None
                 self._hear(instance, process, message)
                 process.heard_s = self._attention_s
@@ -302,7 +323,18 @@ class MultiprocessServer:
             self._merged.end(instance.number)
             channel.end()
 
-    def _hear(self, instance: _Instance, process: ServingProcess, message: object) -> None:
+    def _greet(self, process: ServingProcess) -> None:
+        """Send a new process whatever it needs before its first model."""
+
+    def _write_impressions(self, file: int) -> None:
+        """Start a thread that writes the impressions that arrive on a socket."""
+        assert self._impressions is not None  # noqa: S101  # otherwise no process sends a socket
+        given = ProcessChannel(socket.socket(fileno=file)), self._impressions.append
+        threading.Thread(
+            target=write_impressions, args=given, name="impressions", daemon=True
+        ).start()
+
+    def _hear(self, instance: Instance, process: ServingProcess, message: object) -> None:
         match message:
             case Begun():
                 with self._changed:
@@ -312,18 +344,10 @@ class MultiprocessServer:
                 self._record_fault(reason)
             case Serving():
                 process.is_serving = True
-                if self._port is not None and self.serving == len(self._instances):
+                if isinstance(self._port, SharedPort) and self.serving == len(self._instances):
                     self._port.announce()
             case MetricsReport(metrics):
                 self._merged.count(instance.number, metrics)
-            case ImpressionBatch(records):
-                error = None
-                try:
-                    if self._impressions is not None:
-                        self._impressions.append(records)
-                except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
-                    error = f"{type(rejected).__name__}: {rejected}"
-                process.channel.send(Written(error))
             case Stopped(finished):
                 instance.has_finished = finished
 
@@ -342,7 +366,7 @@ class MultiprocessServer:
             self._attention_s = attention.look()
             for process in serving:
                 heard_s = process.heard_s
-                if heard_s is not None and self._attention_s - heard_s >= _HUNG_S:
+                if heard_s is not None and self._attention_s - heard_s >= self._hung_s:
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )
@@ -393,9 +417,6 @@ class MultiprocessServer:
 
     def _order(self, message: object) -> None:
         with self._changed:
-            channels = [
-                instance.process.channel for instance in self._instances if instance.process
-            ]
-        for channel in channels:
-            with suppress(OSError):
-                channel.send(message, wait=False)
+            running = [instance.process for instance in self._instances if instance.process]
+        for process in running:
+            process.offer(message)

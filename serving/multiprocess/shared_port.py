@@ -18,17 +18,19 @@ from trilith.serving.server.port_claims import claim_first
 _BACKLOG = 1_024
 
 
-class SharedPort:
-    """Reserves a port for the processes of one replica for the lifetime of this process.
+class BoundPort:
+    """Reserves a port for this process's children, by binding it without listening."""
 
-    The reservation is an abstract Unix socket named after the port. Listening on that socket signals that the
-    replica is serving.
-    """
+    def __init__(self, host: str, port: int, *, only_if_free: bool = False) -> None:
+        """Reserve the port (0 picks a free one). Raises PortUnavailableError.
 
-    def __init__(self, host: str, port: int) -> None:
-        """Reserve the port (0 picks a free one). Raises PortUnavailableError."""
+        only_if_free: Bind only port 0, and leave a fixed port to the child.
+        """
+        self.port = port
         self._sockets: list[socket.socket] = []
         self._claims = ExitStack()
+        if port and only_if_free:
+            return
         take_over(host, port)
         name = host.strip("[]")
         try:
@@ -39,10 +41,28 @@ class SharedPort:
                 one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
                 one.bind(address)
-            self.port: int = self._sockets[0].getsockname()[1]
+            self.port = self._sockets[0].getsockname()[1]
         except (OSError, UnicodeError) as error:
             self.release()
             raise PortUnavailableError(why_unavailable(host, port, error)) from error
+
+    def release(self) -> None:
+        """Release the port. Safe to call again."""
+        self._claims.close()
+        while self._sockets:
+            self._sockets.pop().close()
+
+
+class SharedPort(BoundPort):
+    """Reserves a port for the processes of one replica for the lifetime of this process.
+
+    The reservation is an abstract Unix socket named after the port. Listening on that socket signals that the
+    replica is serving.
+    """
+
+    def __init__(self, host: str, port: int) -> None:
+        """Reserve the port (0 picks a free one). Raises PortUnavailableError."""
+        super().__init__(host, port)
         self._name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._sockets.append(self._name)
         try:
@@ -57,12 +77,6 @@ class SharedPort:
     def announce(self) -> None:
         """Signal that this replica is serving, so that processes left over from a crashed replica can exit."""
         self._name.listen(_BACKLOG)
-
-    def release(self) -> None:
-        """Release the port. Safe to call again."""
-        self._claims.close()
-        while self._sockets:
-            self._sockets.pop().close()
 
 
 def is_served(host: str, port: int, *, not_by: int = 0) -> bool:

@@ -37,6 +37,8 @@ _PROGRESS_INTERVAL_S = 0.5
 _POLL_S = 0.05
 # Loading a large model can take long, and the user can press Ctrl-C.
 _WHOLE_S = 3_600.0
+# How long training waits for a serving process to warm up.
+_SERVING_S = 60.0
 
 
 class LocalRun:
@@ -167,6 +169,8 @@ class LocalRun:
             return
         self._ports.release("serve")
         self.fleet.start_replicas(self.coordinator)
+        for replica in self.fleet.replica_processes:
+            replica.wait_serving(_SERVING_S)
 
     def leave(self, notice_s: float) -> None:
         """Stop serving and free the ports and event streams for the next process. Training continues.

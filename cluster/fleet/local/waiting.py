@@ -258,7 +258,7 @@ class WaitingProcess:
     def _read_models(self) -> None:
         """Load the list of served models from the store. If any model is unreadable, keep the previous list."""
         plan = self._plan
-        if plan.follow_model is None or plan.serve.processes > 1:
+        if plan.follow_model is None or plan.serve.is_multiprocess:
             return
         try:
             record = read_serving_record(self._location)

@@ -142,7 +142,7 @@ class ServingReplica(ReplicaActor):
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
         context, config = ray.get_runtime_context(), plan.serve.servers[number]
-        if config.processes == config.parts == 1:
+        if config.parts == 1 and not config.is_multiprocess:
             config = shared_within(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
         if run or (config.shares_port and context.was_current_actor_reconstructed):
@@ -158,7 +158,7 @@ class ServingReplica(ReplicaActor):
             "is_behind": process.is_behind,
             "stop_s": process.stop_s,
             "parts": serve.parts,
-            "processes": serve.processes,
+            "processes": serve.processes or 1,
         }
 
     def stay_behind(self) -> None:

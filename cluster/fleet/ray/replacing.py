@@ -150,7 +150,7 @@ def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
     replicas = plan.cluster.replicas or 0
     if not replicas:
         return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"
-    for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes)):
+    for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes or 1)):
         if max([new, *(one.state[key] for one in old if one.state is not None)]) > 1:
             return (
                 f"replicas cannot be replaced if either run sets serve.{key} above 1; {_WITH_A_GAP}"

@@ -1,0 +1,185 @@
+"""A Predict server in one child process, so that training never holds the server's GIL (docs/adr/0104)."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.rpc.listening import take_over
+from trilith.base.watched_files import reload_listeners
+from trilith.serving.errors import ServerStartError
+from trilith.serving.multiprocess.process_messages import (
+    GetReady,
+    Listen,
+    Poll,
+    ProcessState,
+    Reload,
+    Serving,
+    Withdraw,
+)
+from trilith.serving.multiprocess.process_pool import START_S, MultiprocessServer
+from trilith.serving.multiprocess.shared_port import BoundPort
+from trilith.serving.server.model_set import status_of
+from trilith.serving.server.served_models import ModelsReport
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.clock import Clock
+    from trilith.serving.config import ServingConfig
+    from trilith.serving.multiprocess.child_handle import ServingProcess
+    from trilith.serving.multiprocess.process_pool import Instance
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.server.served_models import ServedModels
+
+# How long a heartbeat or a scrape waits for the child's current state before it uses the previous one.
+_POLL_S = 0.5
+
+
+class SoleProcessServer(MultiprocessServer):
+    """Runs a PredictServer and its ModelSet in a child process, and offers the interface of both.
+
+    Unlike one of several serving processes, the child listens before it has a model, can serve other jobs'
+    models, and exits with this process. Call launch() first.
+    """
+
+    # No other process can take the requests, so a slow child is better than none.
+    _hung_s = 30.0
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        clock: Clock,
+        config: ServingConfig,
+        impressions: ImpressionSink | None = None,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create the server. `on_change` is called whenever report() or `serving` changes significantly."""
+        super().__init__(predictor, clock, config, impressions, orphaned_s=None)
+        self._on_change = on_change
+        self._polls = itertools.count(1)
+        self._state = ProcessState(0, (), ModelsReport(), awaits_live=False)
+        self._wanted: ServedModels | None = None
+        self._is_listening = self._is_withdrawn = False
+        self._merged.refresh = self._poll
+
+    def launch(self) -> None:
+        """Start the child, which does not listen before start(). Raises ServerStartError."""
+        super().start()
+        reload_listeners.append(self._reload)
+
+    def get_ready(self) -> None:
+        """Warm up before start(), so that even the first request is fast. Raises ServerStartError."""
+        self.wait_serving(START_S)
+        self._call(GetReady())
+
+    def start(self) -> None:
+        """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
+        config = self.config
+        self._serve_metrics()
+        take_over(config.host, config.port)
+        if config.http_port is not None:
+            take_over(config.http_host, config.http_port)
+        self._is_listening = True
+        self._call(Listen())
+
+    def wait_serving(self, timeout_s: float) -> None:
+        """Wait until the child has received the model and warmed up, or the timeout passes."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.serving or self._stopping, timeout_s)
+
+    def withdraw(self) -> None:
+        self._is_withdrawn = True
+        super().withdraw()
+
+    def stop(self, grace_s: float | None = None) -> bool:
+        with suppress(ValueError):
+            reload_listeners.remove(self._reload)
+        return super().stop(grace_s)
+
+    # The interface of ModelSet.
+
+    @property
+    def awaits_live(self) -> bool:
+        """Whether the main model comes from another job and is still in its initial load, without errors."""
+        state, wanted = self._state, self._wanted
+        return state.awaits_live or (wanted is not None and not state.models.version)
+
+    def turn_to(self, wanted: ServedModels) -> None:
+        """Set the desired models without waiting for them to load."""
+        self._wanted = wanted
+        self._order(wanted)
+        self._poll()
+
+    def report(self) -> ModelsReport:
+        """Return the child's models, once it serves the model version that this process has."""
+        self._poll()
+        models = self._state.models
+        own = status_of(self._predictor, models.models[0].answers if models.models else 0)
+        return replace(models, models=(own, *models.models[1:]))
+
+    # Talking to the child.
+
+    def _reserve(self) -> None:
+        """Choose the free ports, if any, so that a replacement of the child listens on the same ones."""
+        config = self.config
+        self._port = BoundPort(config.host, config.port, only_if_free=True)
+        if config.http_port is not None:
+            self._http_port = BoundPort(config.http_host, config.http_port, only_if_free=True)
+
+    def _poll(self, timeout_s: float = _POLL_S) -> bool:
+        """Wait until the child has handled all messages so far and reported its state. Return whether it has."""
+        [instance] = self._instances
+        with self._changed:
+            self._changed.wait_for(lambda: self._stopping or not self._behind(), timeout_s)
+            process, number = instance.process, next(self._polls)
+        if process is None or not process.offer(Poll(number)):
+            return False
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._state.poll >= number or instance.process is not process, timeout_s
+            )
+            return self._state.poll >= number
+
+    def _call(self, message: object) -> None:
+        """Send an order, and wait until the child has carried it out. Raises ServerStartError."""
+        self._order(message)
+        if not self._poll(START_S) and not self._stopping:
+            raise ServerStartError(self._fault or "the serving process exited while starting")
+
+    def _reload(self) -> None:
+        self._order(Reload())
+
+    def _greet(self, process: ServingProcess) -> None:
+        self._state = replace(self._state, models=ModelsReport(), awaits_live=False)
+        if self._wanted is not None:
+            process.offer(self._wanted)
+        if self._is_withdrawn:
+            process.offer(Withdraw())
+
+    def _behind(self) -> list[ServingProcess]:
+        # A new child must not serve the job's own model while it loads a promoted one.
+        return [one for one in super()._behind() if one.reported or not self.awaits_live]
+
+    def _hear(self, instance: Instance, process: ServingProcess, message: object) -> None:
+        match message:
+            case ProcessState():
+                is_live_own = message.models.live in ("", self._predictor.name)
+                self._merged.count(instance.number, message.metrics, is_live=not is_live_own)
+                with self._changed:
+                    self._state = message
+                    self._changed.notify_all()
+                if message.has_changed:
+                    self._on_change()
+            case Serving():
+                if self._is_listening:
+                    process.offer(Listen())  # for a replacement
+                with self._changed:
+                    process.is_serving = True
+                    self._changed.notify_all()
+                self._on_change()
+            case _:
+                super()._hear(instance, process, message)
