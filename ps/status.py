@@ -43,6 +43,8 @@ class ReplicaStatus:
     staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
     age_s: The age of the oldest shard version that is being served. It grows while no updates arrive.
     newest_event_ts_us: The newest event time trained on. Like age_s, it is None until the replica is ready.
+    serving_pid: The ID of the child process that answers requests, if there is exactly one.
+    why_in_threads: Why threads of the process that trains answer requests instead, if they do.
     """
 
     address: str
@@ -55,6 +57,8 @@ class ReplicaStatus:
     last_error: str | None
     age_s: float | None = None
     newest_event_ts_us: int | None = None
+    serving_pid: int | None = None
+    why_in_threads: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -271,8 +271,15 @@ class ReplicaProcess:
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
         # After the status, because this waits until a child process serves that model version.
         models = None if self._models is None else self._models.report()
-        if isinstance(server, SoleProcessServer) and not server.serving:
-            status = replace(status, ready=False)
+        if isinstance(server, SoleProcessServer):
+            status = replace(
+                status,
+                ready=status.ready and bool(server.serving),
+                last_error=status.last_error or server.fault,
+                serving_pid=next(iter(server.pids), None),
+            )
+        elif isinstance(server, PredictServer):
+            status = replace(status, why_in_threads=self._config.why_in_threads or None)
         return ReplicaHeartbeat(
             replica=self._number,
             process=self.process,

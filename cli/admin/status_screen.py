@@ -69,6 +69,7 @@ def status_panel(status: JobStatus) -> RenderableType:
         parts.append(_shards_table(status.shards))
     if status.replicas:
         parts.append(_replicas_table(status.replicas))
+        parts += _serving_notes(status.replicas)
     if len(status.models) > 1:
         parts.append(_models_table(status.models))
     parts += _notes(status)
@@ -191,6 +192,14 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
             formatting.seconds(replica.staleness_p99_s),
         )
     return table
+
+
+def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
+    """Return a line that says where a single-process job answers requests, or nothing on a cluster."""
+    if pids := [str(one.serving_pid) for one in replicas if one.serving_pid]:
+        return [Text(f"serving: from child process {', '.join(pids)}")]
+    why = next((one.why_in_threads for one in replicas if one.why_in_threads), None)
+    return [Text(f"serving: from threads of the training process, because {why}")] if why else []
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:

@@ -454,6 +454,8 @@ class ReplicaStatus(google.protobuf.message.Message):
     LAST_ERROR_FIELD_NUMBER: builtins.int
     AGE_S_FIELD_NUMBER: builtins.int
     NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
+    SERVING_PID_FIELD_NUMBER: builtins.int
+    WHY_IN_THREADS_FIELD_NUMBER: builtins.int
     address: builtins.str
     ready: builtins.bool
     rows: builtins.int
@@ -465,6 +467,10 @@ class ReplicaStatus(google.protobuf.message.Message):
     """The age of the served model version. Absent until the replica is ready."""
     newest_event_ts_us: builtins.int
     """The time of the newest event that the served model was trained on. Absent until the replica is ready."""
+    serving_pid: builtins.int
+    """The ID of the child process that answers requests, if there is exactly one."""
+    why_in_threads: builtins.str
+    """Why threads of the process that trains answer requests. Absent on a cluster, and if children do."""
     @property
     def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """One entry per shard."""
@@ -484,9 +490,11 @@ class ReplicaStatus(google.protobuf.message.Message):
         last_error: builtins.str | None = ...,
         age_s: builtins.float | None = ...,
         newest_event_ts_us: builtins.int | None = ...,
+        serving_pid: builtins.int | None = ...,
+        why_in_threads: builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "age_s", b"age_s", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
     @typing.overload
@@ -494,9 +502,13 @@ class ReplicaStatus(google.protobuf.message.Message):
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_newest_event_ts_us", b"_newest_event_ts_us"]) -> typing.Literal["newest_event_ts_us"] | None: ...
     @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_serving_pid", b"_serving_pid"]) -> typing.Literal["serving_pid"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_staleness_p50_s", b"_staleness_p50_s"]) -> typing.Literal["staleness_p50_s"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_staleness_p99_s", b"_staleness_p99_s"]) -> typing.Literal["staleness_p99_s"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_why_in_threads", b"_why_in_threads"]) -> typing.Literal["why_in_threads"] | None: ...
 
 Global___ReplicaStatus: typing_extensions.TypeAlias = ReplicaStatus
 

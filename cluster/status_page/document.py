@@ -74,6 +74,8 @@ def document(
                 "failed": one.counts.requests.calls - one.counts.requests.responded,
                 "unused_impressions": one.counts.requests.unused_impressions,
                 "error": one.status.last_error,
+                "serving_pid": one.status.serving_pid,
+                "why_in_threads": one.status.why_in_threads,
             }
             for one in job.replicas
         ],

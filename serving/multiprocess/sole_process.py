@@ -66,6 +66,11 @@ class SoleProcessServer(MultiprocessServer):
         self._is_listening = self._is_withdrawn = False
         self._merged.refresh = self._poll
 
+    @property
+    def fault(self) -> str | None:
+        """The reason why a replacement of the child cannot start, or None."""
+        return self._fault
+
     def launch(self) -> None:
         """Start the child, which does not listen before start(). Raises ServerStartError."""
         super().start()
@@ -178,7 +183,7 @@ class SoleProcessServer(MultiprocessServer):
                 if self._is_listening:
                     process.offer(Listen())  # for a replacement
                 with self._changed:
-                    process.is_serving = True
+                    process.is_serving, self._fault = True, None
                     self._changed.notify_all()
                 self._on_change()
             case _:
