@@ -103,6 +103,7 @@ class Endpoint:
     work: The handler. It runs in a thread, and returns a `response` object or raises HttpError.
     request: The type of the request body, if any.
     query: A description of each query parameter.
+    never_waits: Returns whether `work` only computes, so that brief calls may run in the event loop.
     """
 
     verb: str
@@ -113,6 +114,7 @@ class Endpoint:
     response: Any
     request: Any = None
     query: Mapping[str, str] = field(default_factory=dict)
+    never_waits: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,8 @@
 
 1. The token is checked before any of the body is read.
 2. The body is received, within the message size limit and the memory budget for all in-flight bodies.
-3. The request waits for a thread, or is rejected if the queue is too long or too slow.
+3. The request waits for a thread, or is rejected if the queue is too long or too slow. Brief requests run in
+   the event loop instead while few others wait and no long one runs, as in base.rpc.brief_calls.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import grpc
 
 from trilith.base.rpc import web
 from trilith.base.rpc.backlog import Backlog
+from trilith.base.rpc.brief_calls import BRIEF_S, MOST_BYTES, MOST_WAITING, PROVEN
 from trilith.base.rpc.http_calls import HttpError, decoding
 from trilith.base.rpc.json_bodies import as_utf8
 from trilith.base.rpc.metadata import bearer_token
@@ -57,6 +59,7 @@ class _Call:
     body: bytes = b""
     charset: str | None = None
     size: int = 0
+    may_be_brief: bool = False
 
     def is_active(self) -> bool:
         left_s = self.time_remaining()
@@ -77,7 +80,7 @@ class HttpIntake:
             SimpleQueue()
         )
         self._backlog = Backlog(clock, self._queue.qsize)
-        self._threads = self._calls = self._bytes = 0
+        self._threads = self._calls = self._long_calls = self._bytes = self._brief_in_a_row = 0
 
     async def respond(
         self,
@@ -191,6 +194,23 @@ class HttpIntake:
             self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, _ROOM_S))
         self._calls += 1
         try:
+            call.may_be_brief = call.size <= MOST_BYTES and endpoint.never_waits()
+            if call.may_be_brief and self._can_respond_in_loop:
+                await asyncio.sleep(0)  # so that requests that arrived together count as waiting
+                if self._can_respond_in_loop:
+                    return self._run(endpoint, call)
+            return await self._in_thread(endpoint, call)
+        finally:
+            self._calls -= 1
+
+    @property
+    def _can_respond_in_loop(self) -> bool:
+        is_idle = not self._long_calls and self._calls <= MOST_WAITING
+        return is_idle and self._brief_in_a_row >= PROVEN
+
+    async def _in_thread(self, endpoint: Endpoint, call: _Call) -> object:
+        self._long_calls += not call.may_be_brief
+        try:
             if self._threads < min(self._calls, self._service.threads):
                 name = f"http-{self._service.name}"
                 threading.Thread(target=self._work, name=name, daemon=True).start()
@@ -199,7 +219,25 @@ class HttpIntake:
             self._queue.put((endpoint, call, response))
             return await response
         finally:
-            self._calls -= 1
+            self._long_calls -= not call.may_be_brief
+
+    def _run(self, endpoint: Endpoint, call: _Call) -> object:
+        """Compute a response in this thread. Raises HttpError or the endpoint's error."""
+        if not call.is_active():
+            why = "the deadline passed while the request was queued; the request was not processed"
+            self._reject(endpoint, HttpError("DEADLINE_EXCEEDED", why))
+        began_s = self._clock.monotonic_s()
+        try:
+            if call.body:
+                with decoding(call.body):
+                    call.body = as_utf8(call.body, call.charset)
+            found = endpoint.work(call)
+        finally:
+            if call.may_be_brief:
+                is_brief = self._clock.monotonic_s() - began_s < BRIEF_S
+                self._brief_in_a_row = self._brief_in_a_row + 1 if is_brief else 0
+        self._backlog.responded()
+        return found
 
     def _work(self) -> None:
         while self._work_once():
@@ -213,14 +251,7 @@ class HttpIntake:
         endpoint, call, response = due
         found: object
         try:
-            if not call.is_active():
-                why = "the deadline passed while the request was queued; the request was not processed"
-                self._reject(endpoint, HttpError("DEADLINE_EXCEEDED", why))
-            if call.body:
-                with decoding(call.body):
-                    call.body = as_utf8(call.body, call.charset)
-            found = endpoint.work(call)
-            self._backlog.responded()
+            found = self._run(endpoint, call)
         except Exception as error:  # noqa: BLE001  # re-raised in the awaiting task
             found = error
         try:

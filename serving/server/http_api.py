@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -11,19 +10,19 @@ import msgspec
 from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decoded_json
 from trilith.model.loss import LOGISTIC
 from trilith.serving import predict_pb2 as pb
-from trilith.serving.errors import BadRequestError, ServingError
-from trilith.serving.predict.query import check_columns, checked_size
+from trilith.serving.errors import ServingError
+from trilith.serving.predict.query import check_columns
 from trilith.serving.recommend.messages import (
     recommend_request,
     set_bounds,
     similar_texts,
     texts_of,
 )
-from trilith.serving.requests import named_request, scalar_column
 from trilith.serving.server import json_messages as plain
+from trilith.serving.server.json_requests import PredictDecoder, as_mapping, set_shared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from trilith.base.rpc.http_calls import HttpCall
     from trilith.base.rpc.intake import Rejected
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
     from trilith.serving.server.router import ModelRouter
 
-_PREDICT = msgspec.json.Decoder(plain.PredictRequest)
 _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
 _SIMILAR = msgspec.json.Decoder(plain.SimilarRequest)
 
@@ -40,10 +38,10 @@ def predict_over_http(
     router: ModelRouter, config: ServingConfig, tokens: Tokens | None, rejected: Rejected
 ) -> HttpService:
     """Build the HTTP service. Pass the gRPC server's `tokens`, so that both count toward the same limits."""
+    decode = PredictDecoder(config.max_candidates)
 
     def predict(call: HttpCall) -> plain.PredictResponse:
-        request = _predict_message(decoded_json(_PREDICT, call.body), config.max_candidates)
-        model, read = router.decode(request.SerializeToString(deterministic=True))
+        model, read = router.decode(decode(call.body).SerializeToString(deterministic=True))
         response = pb.PredictResponse.FromString(model.predict(read, call))
         return plain.PredictResponse(**_prediction(response))
 
@@ -68,6 +66,7 @@ def predict_over_http(
             _with_codes(predict),
             plain.PredictResponse,
             plain.PredictRequest,
+            never_waits=lambda: router.never_waits,
         ),
         Endpoint(
             "POST",
@@ -115,54 +114,11 @@ def _with_codes(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], obje
     return respond
 
 
-def _predict_message(requested: plain.PredictRequest, max_candidates: int) -> pb.PredictRequest:
-    """Convert a JSON predict request to protobuf. Raises BadRequestError."""
-    context, candidates = _mapping(requested.context), requested.candidates
-    # Check the size first, because building an oversized message could take seconds.
-    checked_size(len(candidates), max_candidates)
-    check_columns(len(context) + max(map(len, candidates)))
-    request = _packed(context, candidates) or named_request(context, [*map(_mapping, candidates)])
-    if requested.explore is not None:
-        given = msgspec.to_builtins(requested.explore)
-        explore = {name: value for name, value in given.items() if value is not None}
-        if len(explore) > 2:
-            raise BadRequestError("explore specifies several policies; send only one")
-        request.explore.CopyFrom(pb.Explore(**explore))
-    _set_shared(request, requested)
-    return request
-
-
-def _mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
-    return given if isinstance(given, dict) else {}
-
-
-def _packed(context: dict[str, Any], candidates: Sequence[Any]) -> pb.PredictRequest | None:
-    """Build a columnar request if all candidates have the same scalar, uniformly typed features, else None.
-
-    In benchmarks.predict (http_vs_grpc), this takes 0.17 ms, compared with 2.5 ms for a row-wise request.
-    """
-    first = candidates[0]
-    if not first or set(map(len, candidates)) != {len(first)}:
-        return None
-    request = pb.PredictRequest()
-    for name, value in context.items():
-        if value is not None and not scalar_column(request.packed.context.add(name=name), [value]):
-            return None
-    try:
-        for name in first:
-            values = list(map(itemgetter(name), candidates))
-            if not scalar_column(request.packed.candidates.add(name=name), values):
-                return None
-    except KeyError:
-        return None
-    return request
-
-
 def _recommend_message(
     requested: plain.RecommendRequest | plain.SimilarRequest,
 ) -> pb.RecommendRequest:
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
-    context, where = _mapping(requested.context), _mapping(requested.where)
+    context, where = as_mapping(requested.context), as_mapping(requested.where)
     check_columns(len(context) + len(where))
     given = context, requested.k, None, requested.exclude
     if isinstance(requested, plain.SimilarRequest):
@@ -179,19 +135,8 @@ def _recommend_message(
             none_of=texts_of(name, one.none_of),
         )
         set_bounds(message, one.at_least, one.at_most)
-    _set_shared(request, requested)
+    set_shared(request, requested)
     return request
-
-
-def _set_shared(
-    request: pb.PredictRequest | pb.RecommendRequest,
-    requested: plain.PredictRequest | plain.RecommendRequest | plain.SimilarRequest,
-) -> None:
-    request.model = requested.model
-    request.request_id = str(requested.request_id)
-    request.ignore_unknown_features = requested.ignore_unknown_features
-    if requested.event_ts_us:  # Go, Java and .NET write 0 for a number that is not set
-        request.event_ts_us = requested.event_ts_us
 
 
 def _prediction(response: pb.PredictResponse) -> dict[str, Any]:

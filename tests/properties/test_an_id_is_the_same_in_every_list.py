@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 
-import msgspec
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -24,8 +23,7 @@ from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
-from trilith.serving.server import json_messages
-from trilith.serving.server.http_api import _predict_message
+from trilith.serving.server.json_requests import PredictDecoder
 
 URL = "https://shop.example/" + "a-long-path/" * 300
 # Each ID as a string, with its other spellings.
@@ -63,10 +61,7 @@ def spelled(rng, name):
 
 def requests(items):
     candidates = [{"item": item} for item in items]
-    body = msgspec.json.decode(
-        json.dumps({"candidates": candidates}), type=json_messages.PredictRequest
-    )
-    yield _predict_message(body, 100)
+    yield PredictDecoder(100)(json.dumps({"candidates": candidates}).encode())
     yield named_request({}, candidates)
     yield packed_request({}, {"item": items})
     yield packed_request({}, {"item": [[item] for item in items]})

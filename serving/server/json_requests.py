@@ -1,0 +1,154 @@
+"""Convert JSON predict requests to protobuf messages, with packed columns where possible (docs/adr/0063)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from trilith.base.rpc.http_calls import decoded_json
+from trilith.base.rpc.json_bodies import check_containers
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.errors import BadRequestError
+from trilith.serving.predict.query import check_columns, checked_size
+from trilith.serving.requests import named_request, scalar_column
+from trilith.serving.server import json_messages as plain
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    # The name and value type of each of a candidate's features, sorted by name.
+    _Layout = tuple[tuple[str, type], ...]
+
+_PREDICT = msgspec.json.Decoder(plain.PredictRequest)
+# The types that the decoder checks. It would accept a large integer as a float and lose digits.
+_CHECKED = (int, str)
+# Limits on the decoders that are kept.
+_MOST_LAYOUTS, _MOST_NAME_CHARACTERS = 16, 1 << 14
+
+
+class PredictDecoder:
+    """A thread-safe converter from JSON bodies to PredictRequest messages.
+
+    Clients mostly repeat the names and types of their candidates' features. After two such requests in a row,
+    bodies are decoded into structs of that layout, which halves the time. The message is the same either way.
+    """
+
+    def __init__(self, max_candidates: int) -> None:
+        self._max_candidates = max_candidates
+        self._last: _Layout = ()
+        self._expected: tuple[_Layout, msgspec.json.Decoder[Any]] | None = None
+
+    def __call__(self, body: bytes) -> pb.PredictRequest:
+        """Convert a request body. Raises HttpError or BadRequestError."""
+        requested, request = self._as_expected(body) or self._in_general(body)
+        if requested.explore is not None:
+            given = msgspec.to_builtins(requested.explore)
+            explore = {name: value for name, value in given.items() if value is not None}
+            if len(explore) > 2:
+                raise BadRequestError("explore specifies several policies; send only one")
+            request.explore.CopyFrom(pb.Explore(**explore))
+        set_shared(request, requested)
+        return request
+
+    def _as_expected(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest] | None:
+        """Decode a body whose candidates have the expected layout, or return None."""
+        if (expected := self._expected) is None:
+            return None
+        layout, decoder = expected
+        with suppress(msgspec.DecodeError, ValueError, RecursionError):
+            check_containers(body)
+            requested = decoder.decode(body)
+            context, candidates = as_mapping(requested.context), requested.candidates
+            checked_size(len(candidates), self._max_candidates)
+            check_columns(len(context) + len(layout))
+            columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
+            if request := _packed(context, zip(layout, columns, strict=True)):
+                return requested, request
+        return None
+
+    def _in_general(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest]:
+        requested = decoded_json(_PREDICT, body)
+        context, candidates = as_mapping(requested.context), requested.candidates
+        # Check the size first, because building an oversized message could take seconds.
+        checked_size(len(candidates), self._max_candidates)
+        check_columns(len(context) + max(map(len, candidates)))
+        first: Any = candidates[0]
+        if first and set(map(len, candidates)) == {len(first)}:
+            layout = tuple((name, type(first[name])) for name in sorted(first))
+            columns = (((name, object), [*map(itemgetter(name), candidates)]) for name, _ in layout)
+            with suppress(KeyError):
+                if request := _packed(context, columns):
+                    self._expect(layout)
+                    return requested, request
+        return requested, named_request(context, [*map(as_mapping, candidates)])
+
+    def _expect(self, layout: _Layout) -> None:
+        if sum(len(name) for name, _ in layout) > _MOST_NAME_CHARACTERS:
+            return
+        if layout == self._last:
+            with suppress(ValueError):  # a name that needs escaping
+                self._expected = layout, _decoder_of(layout)
+        self._last = layout
+
+
+@lru_cache(_MOST_LAYOUTS)
+def _decoder_of(layout: _Layout) -> msgspec.json.Decoder[Any]:
+    """Return a decoder of the requests whose candidates all have exactly these features."""
+    fields: list[Any] = [
+        (f"f{at}", kind if kind in _CHECKED else Any, msgspec.field(name=name))
+        for at, (name, kind) in enumerate(layout)
+    ]
+    candidate: Any = msgspec.defstruct("Candidate", fields, forbid_unknown_fields=True, gc=False)
+    request = msgspec.defstruct(
+        "Request", [("candidates", list[candidate])], bases=(plain.PredictRequest,), kw_only=True
+    )
+    return msgspec.json.Decoder(request)
+
+
+def _packed(
+    context: dict[str, Any], columns: Iterable[tuple[tuple[str, type], Sequence[Any]]]
+) -> pb.PredictRequest | None:
+    """Build a columnar request, or return None unless each feature has scalar values of one type.
+
+    columns: ((name, type), values) of each candidate feature. The types int and str are trusted.
+    """
+    request = pb.PredictRequest()
+    add_shared, add_own = request.packed.context.add, request.packed.candidates.add
+    for name, value in context.items():
+        if value is not None and not _fill(add_shared(name=name), type(value), (value,)):
+            return None
+    for (name, kind), values in columns:
+        if not _fill(add_own(name=name), kind, values):
+            return None
+    return request
+
+
+def _fill(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
+    if kind not in _CHECKED:
+        return scalar_column(column, list(values))
+    try:
+        (column.ints if kind is int else column.strings).values.extend(values)
+    except ValueError:  # an integer that is too large
+        return False
+    return True
+
+
+def as_mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
+    """Return the features of a JSON object, which PHP writes as [] if it is empty."""
+    return given if isinstance(given, dict) else {}
+
+
+def set_shared(
+    request: pb.PredictRequest | pb.RecommendRequest,
+    requested: plain.PredictRequest | plain.RecommendRequest | plain.SimilarRequest,
+) -> None:
+    """Copy the fields that all kinds of request have."""
+    request.model = requested.model
+    request.request_id = str(requested.request_id)
+    request.ignore_unknown_features = requested.ignore_unknown_features
+    if requested.event_ts_us:  # Go, Java and .NET write 0 for a number that is not set
+        request.event_ts_us = requested.event_ts_us
