@@ -97,7 +97,7 @@ def _check_job(job: LoadedJob, errors: ErrorLocations) -> None:
     if settings.train.initial_bias is not None:
         errors.reject(("train", "initial_bias"), "a job with a base model cannot set initial_bias")
     for name in ("processes", "parts"):
-        if getattr(settings.serve, name) > 1:
+        if (getattr(settings.serve, name) or 1) > 1:
             errors.reject(
                 ("serve", name),
                 f"found {getattr(settings.serve, name)}; with a base model, each server has one process "

@@ -117,7 +117,7 @@ def serve_section(
     """
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
-    if serve.parts > 1 and serve.processes > 1:
+    if serve.parts > 1 and serve.is_multiprocess:
         errors.reject(
             ("serve", "processes"),
             f"found {serve.processes}; with serve.parts, each server has one process: leave it out, and "
