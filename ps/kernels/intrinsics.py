@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from llvmlite import ir
@@ -154,17 +155,55 @@ def count_bits(typingctx: Any, mask: Any) -> Any:
     return sig, codegen
 
 
+def _move(builder: Any, target: Any, source: Any, at: Any, words: int) -> None:
+    """Emit one load and one store that copy `words` 32-bit words at offset `at`."""
+    lanes = ir.VectorType(ir.FloatType(), words).as_pointer()
+    moved = builder.load(builder.bitcast(builder.gep(source, [at]), lanes), align=4)
+    builder.store(moved, builder.bitcast(builder.gep(target, [at]), lanes), align=4)
+
+
 @intrinsic
 def copy_16_floats(typingctx: Any, target: Any, target_at: Any, source: Any, source_at: Any) -> Any:
     """Copy 16 floats from source[source_at:] to target[target_at:] with one 64-byte move."""
     sig = types.void(target, types.int64, source, types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        lanes = ir.VectorType(ir.FloatType(), 16).as_pointer()
         source_pointer = address_of(context, builder, signature.args[2], args[2], args[3])
         target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
-        moved = builder.load(builder.bitcast(source_pointer, lanes), align=4)
-        builder.store(moved, builder.bitcast(target_pointer, lanes), align=4)
+        _move(builder, target_pointer, source_pointer, ir.IntType(64)(0), 16)
+        return context.get_dummy_value()
+
+    return sig, codegen
+
+
+@intrinsic
+def copy_words(
+    typingctx: Any, target: Any, target_at: Any, source: Any, source_at: Any, n: Any
+) -> Any:
+    """Copy n 32-bit words from source[source_at:] to target[target_at:]. The ranges must not partly overlap.
+
+    Up to 16 words take two moves of one size, for the start and the end. A loop's setup would take longer.
+    """
+    sig = types.void(target, types.int64, source, types.int64, types.int64)
+
+    def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        i64, count = ir.IntType(64), args[4]
+        source_pointer = address_of(context, builder, signature.args[2], args[2], args[3])
+        target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
+        move = partial(_move, builder, target_pointer, source_pointer)
+        done = builder.append_basic_block()
+        for words in (16, 8, 4, 2, 1):
+            with builder.if_then(builder.icmp_signed(">=", count, i64(words))):
+                last = builder.sub(count, i64(words))
+                if words == 16:
+                    with cgutils.for_range_slice(builder, i64(0), last, i64(16)) as (at, _):
+                        move(at, words)
+                elif words > 1:
+                    move(i64(0), words)
+                move(last, words)
+                builder.branch(done)
+        builder.branch(done)
+        builder.position_at_end(done)
         return context.get_dummy_value()
 
     return sig, codegen

@@ -7,7 +7,7 @@ import numpy as np
 from trilith.base.arrays import Int
 from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.index import FREE_HEAD, NEXT_ROW, PENDING, insert, remove
-from trilith.ps.kernels.intrinsics import copy_16_floats, count_bits, load, store
+from trilith.ps.kernels.intrinsics import copy_words, count_bits, load, store
 from trilith.ps.kernels.layout import (
     CUT_WIDTH,
     FREE_EPOCH,
@@ -28,14 +28,8 @@ _ONE = np.uint64(1)
 def copy_floats(
     target: np.ndarray, target_at: Int, source: np.ndarray, source_at: Int, n: Int
 ) -> None:
-    """Copy n floats from source[source_at:] to target[target_at:], 64 bytes at a time."""
-    done = np.int64(0)
-    while done + 16 <= n:
-        copy_16_floats(target, target_at + done, source, source_at + done)
-        done += 16
-    while done < n:
-        store(target, target_at + done, load(source, source_at + done))
-        done += 1
+    """Copy n floats from source[source_at:] to target[target_at:]."""
+    copy_words(target, target_at, source, source_at, n)
 
 
 @inlined

@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.base.arrays import U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
+from trilith.ps.kernels.intrinsics import copy_words, load, lowest_bit, prefetch_line, store
 from trilith.serving.kernels.intrinsics import (
     fence_release,
     match_entries,
@@ -42,9 +42,10 @@ from trilith.serving.kernels.layout import (
     tag_of,
 )
 
-# Prefetch distances for index lines and for rows.
-_AHEAD = 16
-_ROW_AHEAD = 8
+# Prefetch distances for index lines and for rows. See sync_cost in benchmarks.staleness.
+_AHEAD = 32
+_ROW_AHEAD = 16
+_WORDS_PER_LINE = 16
 _NOTHING = np.uint64(0)
 _SHIFT_32 = np.uint64(32)
 _LOW_32 = np.uint64(0xFFFF_FFFF)
@@ -64,9 +65,14 @@ def _prefetch(
         line = area + home_of(mixed, lines) * PLACES
         hits = match_entries(arrays.entries, line, TAG_BITS, tag_of(mixed)) & ANY_PLACE
         if hits != 0:
-            prefetch_line(
-                arrays.words, slot_of(load(arrays.entries, line + lowest_bit(hits))) * form.stride
-            )
+            row = slot_of(load(arrays.entries, line + lowest_bit(hits))) * form.stride
+            # The next row is written to this row's slot, so all of its lines are needed.
+            for word in range(0, form.stride - 1, _WORDS_PER_LINE):
+                prefetch_line(arrays.words, row + word)
+            prefetch_line(arrays.words, row + form.stride - 1)
+        else:
+            # The ID may have overflowed into the next line.
+            prefetch_line(arrays.entries, line + PLACES)
 
 
 @inlined
@@ -166,12 +172,7 @@ def upsert(
         at = slot * form.stride
         if form.seen_at > 0:
             store(arrays.words, at + form.seen_at, load(last_seen_s, i))
-        for word_at in range(weight_words):
-            store(
-                arrays.words,
-                at + form.weights_at + word_at,
-                load(encoded, i * weight_words + word_at),
-            )
+        copy_words(arrays.words, at + form.weights_at, encoded, i * weight_words, weight_words)
         store_release(arrays.entries, place, entry_of(version, tag_of(mixed), slot))
         if is_new:
             store(arrays.header, LIVE, load(arrays.header, LIVE) + 1)

@@ -32,7 +32,6 @@ from trilith.ps.kernels.index import (
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import (
     add_16_floats,
-    copy_16_floats,
     load,
     lowest_bit,
     match_tags,
@@ -60,17 +59,6 @@ def _prefetch_row(t: ReadArrays, stride: Int, reach: Int, row: Int) -> None:
     if reach > _WORDS_PER_LINE + 4:
         for word in range(_WORDS_PER_LINE, reach - 1, _WORDS_PER_LINE):
             prefetch_line(t.words, at + word)
-
-
-@inlined
-def _copy_row(target: F32, target_at: Int, source: F32, source_at: Int, n: Int) -> None:
-    """Copy like copy_floats(), but start no loop for the first 16 floats. Its setup outweighs a short row."""
-    done = 0
-    if n >= _WORDS_PER_LINE:
-        copy_16_floats(target, target_at, source, source_at)
-        done = _WORDS_PER_LINE
-    if n > done:
-        copy_floats(target, target_at + done, source, source_at + done, n - done)
 
 
 @inlined
@@ -149,7 +137,7 @@ def read_rows(
             and load(t.keys, row * (stride // 2)) == load(keys, i)
             and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s)
         ):
-            _copy_row(out, i * width, t.words, row * stride + layout.weights_at, width)
+            copy_floats(out, i * width, t.words, row * stride + layout.weights_at, width)
         else:
             store(pending, n_pending, np.int64(i))
             n_pending += 1
@@ -160,7 +148,7 @@ def read_rows(
         if row >= 0 or load(t.counters, STASHED) > 0:
             row = find(t, stride // 2, load(keys, i), load(mixed, i))
         if row >= 0 and not is_overdue(t, layout, policies, row, _SLOT_ZERO, clock_s):
-            _copy_row(out, i * width, t.words, row * stride + layout.weights_at, width)
+            copy_floats(out, i * width, t.words, row * stride + layout.weights_at, width)
             store(hints, i, row)
             continue
         store(hints, i, np.int64(-1))
@@ -204,7 +192,7 @@ def sum_by_key(
         if place >= 0:
             if waiting:
                 run = waiting * width
-                _copy_row(out_grads, unique * width - run, grads, i * width - run, run)
+                copy_floats(out_grads, unique * width - run, grads, i * width - run, run)
                 waiting = 0
             _add_to_row(out_grads, place * width, np.float32(1), grads, i * width, width)
             store(out_counts, place, np.uint32(load(out_counts, place) + 1))
