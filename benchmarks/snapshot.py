@@ -4,12 +4,16 @@
 
 One shard holds 5 M AdaGrad rows of dimension 16. DeepFM trains on one thread, with 26 Zipf-distributed ID fields, 13 numbers
 and batches of 4,096. As in a single-process job, the coordinator seals, commits and compacts in the background.
-Rounds with and without checkpoints alternate, and both seal epochs. Compaction is compared with copying the same files,
+Rounds with and without checkpoints alternate. The job has no replicas, so only checkpoints seal epochs.
+Compaction is compared with copying the same files,
 and restoring with np.fromfile, all from the page cache.
 
 longest_pause_ms: the extra time of the slowest batch while checkpointing, in any round (*_median_ms: in the median round).
 unsaved_pause_ms: the same without checkpoints, which shows the machine's own noise.
+added_pause_ms: the first minus the second, as the median over the rounds. This is the pause that checkpoints add.
 longest_wait_ms: the longest time for which the training thread did not run during one batch, while checkpointing.
+longest_block_ms, unsaved_block_ms: the same, with and without checkpoints, but excluding waits for a free core. The rest is
+mostly waiting for a lock, the GIL or the hypervisor.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import os
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -62,10 +67,16 @@ class Seen:
     elapsed_s: float = 0.0
     batches_s: list[float] = field(default_factory=list)
     longest_wait_s: float = 0.0
+    longest_block_s: float = 0.0
 
     @property
     def examples_per_s(self) -> float:
         return len(self.batches_s) * BATCH / self.elapsed_s
+
+
+def queued_s() -> float:
+    """Return the total time for which this thread was ready to run but had no core."""
+    return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
 
 
 def learn(learner: BatchLearner, stream: Iterator[Ready], turn_s: float) -> Seen:
@@ -73,13 +84,15 @@ def learn(learner: BatchLearner, stream: Iterator[Ready], turn_s: float) -> Seen
     seen = Seen()
     begin = now = time.perf_counter()
     while now - begin < turn_s:
-        ran_s = time.thread_time()
+        stood_s, ran_s, before = queued_s(), time.thread_time(), time.perf_counter()
         learner.offer(next(stream))
         learner.advance()
         learner.collect()
-        before, now = now, time.perf_counter()
+        now = time.perf_counter()
         seen.batches_s.append(now - before)
-        seen.longest_wait_s = max(seen.longest_wait_s, now - before - (time.thread_time() - ran_s))
+        wait_s = now - before - (time.thread_time() - ran_s)
+        seen.longest_wait_s = max(seen.longest_wait_s, wait_s)
+        seen.longest_block_s = max(seen.longest_block_s, wait_s - (queued_s() - stood_s))
     seen.elapsed_s = now - begin
     return seen
 
@@ -92,11 +105,8 @@ def train_while_sealing(
     stream = Stream(rows, 32 if rows < 1_000_000 else 150).endless()
     learn(learner, stream, min(turn_s, 2.0))
     ratios: list[float] = []
-    pauses_s: dict[str, list[float]] = {
-        "longest_pause": [],
-        "unsaved_pause": [],
-        "longest_wait": [],
-    }
+    added_s: list[float] = []
+    pauses_s: dict[str, list[float]] = defaultdict(list)
     touched = written = 0
     for number in range(rounds):
         turns: dict[bool, Seen] = {}
@@ -119,14 +129,19 @@ def train_while_sealing(
         pauses_s["longest_pause"].append(max(turns[True].batches_s) - usual_s)
         pauses_s["unsaved_pause"].append(max(turns[False].batches_s) - usual_s)
         pauses_s["longest_wait"].append(turns[True].longest_wait_s)
+        pauses_s["longest_block"].append(turns[True].longest_block_s)
+        pauses_s["unsaved_block"].append(turns[False].longest_block_s)
+        added_s.append(max(turns[True].batches_s) - max(turns[False].batches_s))
         notify(
             f"round {number + 1}: {turns[True].examples_per_s:,.0f} examples/s saving, "
-            f"{turns[False].examples_per_s:,.0f} not, longest pause {pauses_s['longest_pause'][-1] * 1e3:.1f} ms"
+            f"{turns[False].examples_per_s:,.0f} not, longest pause {pauses_s['longest_pause'][-1] * 1e3:.1f} ms, "
+            f"{pauses_s['unsaved_pause'][-1] * 1e3:.1f} ms not saving"
         )
     metrics["train_while_sealing_ratio"] = median(ratios)
     metrics["train_examples_per_s"] = turns[False].examples_per_s
     for name, found in pauses_s.items():
         metrics[f"{name}_ms"], metrics[f"{name}_median_ms"] = max(found) * 1e3, median(found) * 1e3
+    metrics["added_pause_ms"] = median(added_s) * 1e3
     metrics["touched_rows_per_s"] = touched / (rounds * turn_s)
     metrics["bytes_per_touched_row"] = written / max(touched, 1)
 

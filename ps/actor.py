@@ -117,6 +117,9 @@ class ShardActor:
     def step_down(self, term: int) -> ShardServerStatus:
         return self._host.step_down(term)
 
+    def prepare_seal(self, term: int) -> None:
+        self._sealing.submit(self._host.prepare_seal, term).result()
+
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
         self._sealing.submit(self._host.cut, term, epoch, sealed_us).result()
 

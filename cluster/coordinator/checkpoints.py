@@ -194,7 +194,15 @@ class Checkpoints:
 
         Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
         """
-        job, now_us = self._job, self._job.clock.now_us()
+        job = self._job
+        # Errors of this call and of the cut are ignored, because they recur when the epoch is sealed.
+        job.fanout.each(
+            "allocate memory for a checkpoint",
+            job.leaders.all(),
+            lambda _, one: one.instance.port.prepare_seal(job.term),
+            _SEAL_S,
+        )
+        now_us = job.clock.now_us()
         self._state_request += 1
         self._is_cutting = True
         job.fleet.nudge()
@@ -204,7 +212,6 @@ class Checkpoints:
                     break
             else:
                 return False, None
-            # Ignore errors here, because they recur when the epoch is sealed.
             job.fanout.each(
                 "cut",
                 job.leaders.all(),

@@ -205,6 +205,16 @@ class ConcurrentShard:
         with self._lock:
             return self._shard.digest()
 
+    def prepare_seal(self) -> None:
+        """Allocate memory for the rows that have changed so far, without blocking pulls and pushes.
+
+        Otherwise training would wait for the page faults if a model version is larger than the last ones.
+        """
+        with self._sealing:
+            if not self._shard.is_sealing:
+                for table in self.spec.tables:
+                    self._shard.table(table.name).prepare_seal()
+
     def cut(self, epoch: int | None, sealed_us: int, gather_rows: int = 0) -> None:
         """End the current model version, numbering it `epoch` (None: the next number). seal() publishes it.
 
@@ -235,11 +245,12 @@ class ConcurrentShard:
         (ps.server.unattended), it takes the next one. A version that an error interrupted is finished first.
         Raises NotLeadingError.
         """
+        self.prepare_seal()
         self.cut(epoch, sealed_us, self._first_turn_rows)
         with self._sealing:
             self._finish()
-            for table in self.spec.tables:
-                self._shard.table(table.name).prepare_seal()
+        # Allocate for a typical next version now, so that the allocation does not delay that version.
+        self.prepare_seal()
         self.merge_unsaved()
         return self.uncommitted.end
 

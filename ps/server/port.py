@@ -111,6 +111,10 @@ class ShardPort(Protocol):
         """Stop being the leader: reject pulls and pushes, but keep snapshots and model updates readable."""
         ...
 
+    def prepare_seal(self, term: int) -> None:
+        """Allocate memory for the next model version while training continues. seal() also does this."""
+        ...
+
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
         """Close the current model version to further pushes; seal() publishes it. Raises NotLeadingError."""
         ...

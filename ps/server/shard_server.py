@@ -178,6 +178,10 @@ class ShardServer(ShardAccess):
             held.step_down()
         return self.hello()
 
+    def prepare_seal(self, term: int) -> None:
+        self._obey(term)
+        self._holding("sealing an epoch").prepare_seal()
+
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
         self._obey(term)
         self._holding("sealing an epoch").cut(epoch, sealed_us)

@@ -60,11 +60,16 @@ def for_reading(arrays: TableArrays) -> ReadArrays:
     )
 
 
+def output_bytes(rows: int, layout: RowLayout) -> tuple[int, int, int, int]:
+    """Return the sizes of the output buffers for `rows` rows: IDs, weights, state and last-seen times."""
+    return 8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows
+
+
 def with_room(
     arrays: TableArrays, rows: int, layout: RowLayout, memory: RecycledMemory | None = None
 ) -> TableArrays:
     """Return the table's arrays with new output buffers for copying out `rows` rows."""
-    sizes = (8 * rows, 4 * rows * layout.width, 4 * rows * layout.state_width, 4 * rows)
+    sizes = output_bytes(rows, layout)
     if memory is None:
         fids, weights, state, seen_s = (np.empty(size, dtype=np.uint8) for size in sizes)
     else:

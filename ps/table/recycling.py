@@ -2,7 +2,7 @@
 
 Half a million rows need 75 MB. Fresh memory costs 0.1 ms per MB, or 2 ms in a VM whose host has reclaimed it,
 which would pause training for 0.15 s. The next epoch's buffer is therefore prepared in advance. See
-longest_pause_ms in benchmarks.snapshot.
+added_pause_ms in benchmarks.snapshot.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ LEAST_BYTES = 1 << 20
 # The memory to prepare, and the most that a loan may keep, as multiples of an epoch's size. The block log
 # counts only its blocks' bytes, so without this limit a few large epochs would inflate its real memory use.
 _HEADROOM, _MOST_SURPLUS = 1.4, 1.75
+# Rows keep changing while their buffer is prepared, so prepare this multiple of the size known so far.
+_GROWTH = 1.25
 # Reserve this multiple of the size, so that a piece can grow in place. Address space is free.
 _ADDRESSES = 8
 # One piece being gathered, one being saved, and one or two held by readers.
@@ -53,9 +55,12 @@ class RecycledMemory:
         weakref.finalize(root, self._spare.append, piece).atexit = False
         return root
 
-    def stock(self) -> None:
-        """Prepare a buffer for the next lend() call. This is slow, but thread-safe."""
-        size_bytes = int(min(self._last_bytes) * _HEADROOM)
+    def stock(self, known_bytes: int = 0) -> None:
+        """Prepare a buffer for the next lend() call. This is slow, but thread-safe.
+
+        known_bytes: The size that the call would request now. Recent calls may suggest a larger one.
+        """
+        size_bytes = int(max(min(self._last_bytes) * _HEADROOM, known_bytes * _GROWTH))
         if size_bytes >= LEAST_BYTES:
             piece = self._piece(size_bytes)
             commit(piece, size_bytes)

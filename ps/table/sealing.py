@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.errors import SealInProgressError
 from trilith.ps.kernels import cut, delta, index
-from trilith.ps.table.arrays import columns, with_room
+from trilith.ps.table.arrays import columns, output_bytes, with_room
 from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
@@ -42,8 +42,7 @@ class Sealing:
     def begin(self) -> None:
         self.reject_while_sealing()
         rows = self._rows
-        count = int(delta.count_marks(rows.arrays.touched, _words_of(rows.used)))
-        rows.arrays = with_room(rows.arrays, count, rows.layout, self._memory)
+        rows.arrays = with_room(rows.arrays, self._changed_rows(), rows.layout, self._memory)
         self._removed = rows.drain_removals()
         cut.freeze(rows.arrays)
         rows.epoch += np.uint32(1)
@@ -70,7 +69,10 @@ class Sealing:
         return sealed
 
     def prepare(self) -> None:
-        self._memory.stock()
+        self._memory.stock(sum(output_bytes(self._changed_rows(), self._rows.layout)))
+
+    def _changed_rows(self) -> int:
+        return int(delta.count_marks(self._rows.arrays.touched, _words_of(self._rows.used)))
 
     def forget_changes(self) -> None:
         self.reject_while_sealing()

@@ -91,6 +91,16 @@ def test_one_large_epoch_has_nothing_large_made_ready() -> None:
     assert resident_bytes(log[-1], 4 * SIZE) <= 2 * SIZE
 
 
+def test_an_unusually_large_epoch_gets_its_pages_before_it_is_cut() -> None:
+    table = Table(TableSpec("t", 16, AdaGrad(), capacity_rows=100_000))
+    table.seal()
+    table.push(gradients(fids_of(list(range(60_000))), 1.0, width=16), now_s=1)
+    table.prepare_seal()
+    table.begin_seal()
+    output = table.rows.arrays.out_fids
+    assert resident_bytes(output, 2 * SIZE) == 2 * SIZE
+
+
 @pytest.mark.system
 def test_other_threads_may_drop_what_was_lent() -> None:
     memory = RecycledMemory()

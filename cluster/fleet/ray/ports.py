@@ -62,6 +62,9 @@ class ActorPort:
     def step_down(self, term: int) -> ShardServerStatus:
         return self._call(ShardPort.step_down, _POLL_S, term)
 
+    def prepare_seal(self, term: int) -> None:
+        self._call(ShardPort.prepare_seal, _TURN_S, term)
+
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
         self._call(ShardPort.cut, _TURN_S, term, epoch, sealed_us)
 

@@ -49,6 +49,19 @@ def test_every_checkpoint_is_a_consistent_model(make_world: Callable[..., World]
             assert counted[partition] >= position
 
 
+def test_memory_for_a_checkpoint_is_allocated_before_the_workers_pause(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, is_local=True)
+    checkpoints, seen = world.start().checkpoints, []
+    world.cluster.network.observers.append(
+        lambda name, _, is_handled: is_handled or seen.append((name, checkpoints.is_cutting))
+    )
+    world.until(lambda: [name for name, _ in seen].count("cut") >= 2, "two checkpoints are cut")
+    steps = [step for step in seen if step[0] in {"prepare_seal", "cut"}]
+    assert steps[-2:] == [("prepare_seal", False), ("cut", True)]
+
+
 def test_an_idle_job_commits_no_checkpoints(make_world: Callable[..., World]) -> None:
     world = make_world()
     world.stream.limit = 20
