@@ -79,11 +79,11 @@ def served_job(
     config = serve_section(job, ErrorLocations(job.document), replicas)
     with ExitStack() as stack:
         if config.is_multiprocess or (trains and not why_in_threads(job.settings)):
-            from trilith.serving.multiprocess.early_fork import fork_early, stop_forked
+            from trilith.serving.multiprocess.early_fork import start_early, stop_forked
 
             stack.callback(stop_forked)
             for _ in range(max(1, config.replicas)):
-                fork_early()
+                start_early()
         stack.enter_context(starting(replace(config, shares_port=shares_ports).servers))
         yield job
 

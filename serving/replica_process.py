@@ -19,6 +19,7 @@ from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
+from trilith.serving.replica.row_store import shared_stores
 from trilith.serving.replica.served_blocks import replica_of, served_selection
 from trilith.serving.server.model_set import ModelSet, status_of
 from trilith.serving.server.request_counts import RequestCounts
@@ -312,14 +313,15 @@ class ReplicaProcess:
             server.launch()
         except (ServerStartError, OSError) as error:
             server.stop(0)
-            logger.warning("%s; serving from threads of this process instead", error)
-            why = "the serving process did not start"
+            why = f"the serving process did not start ({error})"
             self._config = replace(self._config, in_child=False, why_in_threads=why)
             return None
         return server
 
     def _begin(self, server: AnyServer) -> None:
         self.server = server
+        if isinstance(server, PredictServer) and shared_stores(self.replica.stores):
+            logger.warning("serving from threads, because %s", self._config.why_in_threads)
         if self._exchange is not None:
             self._exchange.start()
         if isinstance(server, PredictServer):

@@ -12,7 +12,7 @@ from trilith.base.process_channel import MOST_FILES, Parcel, ProcessChannel
 from trilith.serving.multiprocess.process_messages import SharedSegments
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.serving.replica.shard_set import ShardSet
 
@@ -32,24 +32,24 @@ class ServingProcess:
     heard_s: float | None = None
 
     def give(self, newest: ShardSet, parcel: Parcel, files: Mapping[int, int]) -> bool:
-        """Send the newest model shards to the process. Return False if sending would block. Raises OSError."""
+        """Send the newest model shards to the process. Return False if that must be tried again."""
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
             opened = [files[one] for one in numbers]
-            if not self.channel.send(SharedSegments(numbers), opened, wait=False):
+            if not self.offer(SharedSegments(numbers), opened):
                 return False
             self.known.update(numbers)
-        if not self.channel.send(parcel, wait=False):
+        if not self.offer(parcel):
             return False
         self.known &= files.keys()
         self.reported = newest
         return True
 
-    def offer(self, message: object) -> bool:
+    def offer(self, message: object, files: Sequence[int] = ()) -> bool:
         """Send a message unless that would block or the process has exited. Return whether it was sent."""
         try:
-            return self.channel.send(message, wait=False)
+            return self.channel.send(message, files, wait=False)
         except OSError:
             return False
 

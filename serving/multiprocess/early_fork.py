@@ -12,22 +12,36 @@ import signal
 import sys
 import threading
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn
 
-from trilith.base.forking import exit_with_parent
+from trilith.base.forking import exit_with_parent, start_fork_server
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import ProcessChannel
 from trilith.serving.multiprocess.fork_server import serve
 
 if TYPE_CHECKING:
     import socket
+    import subprocess
 
     from trilith.serving.multiprocess.child import ServingProcessSpec
 
 # The only extra thread allowed. It belongs to pyarrow's allocator, which handles forks itself.
 _HARMLESS = "jemalloc_bg_thd"
 
-_ready: list[tuple[ForkedProcess, ProcessChannel]] = []
+MODULE = "trilith.serving.multiprocess.fork_server"
+
+
+@dataclass(slots=True)
+class ForkServer:
+    """A running fork server. is_warming_up: It has yet to reply to the model from warm_up_forked()."""
+
+    process: subprocess.Popen[bytes] | ForkedProcess
+    channel: ProcessChannel
+    is_warming_up: bool = False
+
+
+_ready: list[ForkServer] = []
 
 
 class ForkedProcess:
@@ -37,8 +51,6 @@ class ForkedProcess:
         self.pid = pid
         self._waiting = threading.Lock()
         self._has_ended = False
-        # Whether warm_up_forked() has sent a model, to which the process has yet to reply.
-        self.is_warming_up = False
 
     def poll(self) -> int | None:
         """Return None while the process is running, and 0 once it has exited."""
@@ -75,34 +87,39 @@ def fork_early() -> bool:
     channel, theirs = ProcessChannel.pair()
     gc.collect()
     gc.freeze()  # garbage collection writes to every object, which would copy their pages
-    pid = os.fork()
-    if pid == 0:
-        _serve(theirs)
-    theirs.close()
-    _ready.append((ForkedProcess(pid), channel))
+    with theirs:
+        if (pid := os.fork()) == 0:
+            _serve(theirs)
+    _ready.append(ForkServer(ForkedProcess(pid), channel))
     return True
 
 
+def start_early() -> None:
+    """Create a fork server like fork_early(), or else as a new interpreter that loads in the background."""
+    with suppress(OSError):  # the ForkClient tries again, and reports the error
+        if not fork_early():
+            _ready.append(ForkServer(*start_fork_server(MODULE)))
+
+
 def warm_up_forked(spec: ServingProcessSpec) -> None:
-    """Let the fork servers from fork_early() load a model's kernels while this process loads its own."""
-    for process, channel in _ready:
+    """Let the fork servers that were created early load a model's kernels while this process loads its own."""
+    for server in _ready:
         with suppress(OSError):  # the ForkClient reports a dead fork server
-            channel.send(sys.path)
-            channel.send(spec)
-            process.is_warming_up = True
+            server.channel.send(sys.path)
+            server.channel.send(spec)
+            server.is_warming_up = True
 
 
 def stop_forked() -> None:
-    """Stop the fork servers from fork_early() that no ForkClient has taken."""
-    while found := take_forked():
-        process, channel = found
-        process.kill()
-        process.wait()
-        channel.end()
+    """Stop the fork servers that were created early and that no ForkClient has taken."""
+    while server := take_forked():
+        server.process.kill()
+        server.process.wait()
+        server.channel.end()
 
 
-def take_forked() -> tuple[ForkedProcess, ProcessChannel] | None:
-    """Return the fork server from fork_early() and its channel, or None if already taken."""
+def take_forked() -> ForkServer | None:
+    """Return a fork server that was created early, or None if all are taken."""
     return _ready.pop() if _ready else None
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.forking import start_fork_server
 from trilith.serving.errors import ServerStartError
-from trilith.serving.multiprocess.early_fork import ForkedProcess, take_forked
+from trilith.serving.multiprocess.early_fork import MODULE, ForkedProcess, ForkServer, take_forked
 from trilith.serving.multiprocess.process_messages import StartFailed
 
 if TYPE_CHECKING:
@@ -25,6 +25,10 @@ logger = logging.getLogger(__name__)
 
 # A fork takes milliseconds, so a fork server that has not replied by then is hung.
 _HUNG_S = 5.0
+_OWN_FUNCTIONS = (
+    ". Custom feature functions must be defined in an importable module, not in the main script; "
+    "otherwise set serve.processes: 1"
+)
 
 
 class ForkClient:
@@ -70,14 +74,13 @@ class ForkClient:
             self._forget()
 
     def _begin(self) -> ProcessChannel:
-        self._process, channel = take_forked() or start_fork_server(
-            "trilith.serving.multiprocess.fork_server"
-        )
-        self._channel = channel
+        server = take_forked() or ForkServer(*start_fork_server(MODULE))
+        self._process = server.process
+        self._channel = channel = server.channel
         if self._stopped:
             self._kill()
         try:
-            if isinstance(self._process, ForkedProcess) and self._process.is_warming_up:
+            if server.is_warming_up:
                 channel.receive()  # if that model failed, so will this one
             else:
                 channel.send(sys.path)
@@ -89,11 +92,8 @@ class ForkClient:
             response = StartFailed(f"{type(error).__name__}: {error}")
         if isinstance(response, StartFailed):
             self._forget()
-            raise ServerStartError(
-                f"cannot start the serving processes: {response.reason}. Custom feature functions must be "
-                "defined in an importable module, not in the main script; otherwise set "
-                "serve.processes: 1"
-            )
+            hint = _OWN_FUNCTIONS if self._spec.features.computed else ""
+            raise ServerStartError(f"cannot start the serving processes: {response.reason}{hint}")
         threading.Thread(
             target=self._replace, args=(self._process,), name="fork-server", daemon=True
         ).start()

@@ -298,8 +298,12 @@ class MultiprocessServer:
         """Start a process and handle its messages until it exits. Raises ServerStartError or OSError."""
         assert self._fork_server is not None  # noqa: S101  # start() has made it
         channel, theirs = ProcessChannel.pair()
-        with theirs:
-            process = ServingProcess(self._fork_server.fork(theirs), channel)
+        try:
+            with theirs:
+                process = ServingProcess(self._fork_server.fork(theirs), channel)
+        except BaseException:
+            channel.end()
+            raise
         with self._changed:
             instance.process = process
             self._greet(process)
@@ -315,7 +319,8 @@ class MultiprocessServer:
                 self._hear(instance, process, message)
                 process.heard_s = self._attention_s
         except EOFError:
-            pass
+            if not instance.has_begun and self._fault is None:
+                self._record_fault("a serving process exited while starting")
         finally:
             with self._changed:
                 instance.process = None
@@ -401,19 +406,21 @@ class MultiprocessServer:
                     return
                 newest, behind = self._newest, self._behind()
             assert newest is not None  # noqa: S101  # otherwise no process is behind
-            reported, files = shared(newest)
-            parcel = Parcel(ServedSet(reported))
-            is_slow = False
-            for process in behind:
-                try:
-                    is_slow |= not process.give(newest, parcel, files)
-                except OSError:
-                    process.reported = (
-                        newest  # the process is gone, which its supervising thread will notice
-                    )
-            if is_slow:
-                with self._changed:
+            is_sent = self._give(newest, behind)
+            with self._changed:
+                self._changed.notify_all()
+                if not is_sent:
                     self._changed.wait_for(lambda: self._stopping, _SLOW_S)
+
+    def _give(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
+        """Send a model version to these processes. Return False if some must be tried again."""
+        reported, files = shared(newest)
+        try:
+            parcel = Parcel(ServedSet(reported))
+        except OSError:  # this process is short of files or memory
+            return False
+        sent = [process.give(newest, parcel, files) for process in behind]
+        return all(sent)
 
     def _order(self, message: object) -> None:
         with self._changed:

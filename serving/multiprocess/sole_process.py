@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import pickle
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from numba import cloudpickle
 
 from trilith.base.rpc.listening import take_over
 from trilith.base.watched_files import reload_listeners
@@ -17,6 +20,7 @@ from trilith.serving.multiprocess.process_messages import (
     ProcessState,
     Reload,
     Serving,
+    StartFailed,
     Withdraw,
 )
 from trilith.serving.multiprocess.process_pool import START_S, MultiprocessServer
@@ -37,6 +41,16 @@ if TYPE_CHECKING:
 
 # How long a heartbeat or a scrape waits for the child's current state before it uses the previous one.
 _POLL_S = 0.5
+
+
+class _WithClosures:
+    """A wrapper that unpickles as its value. The plan of a challenger's base model holds local functions."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return pickle.loads, (cloudpickle.dumps(self._value),)  # type: ignore[no-untyped-call, unused-ignore]
 
 
 class SoleProcessServer(MultiprocessServer):
@@ -63,7 +77,7 @@ class SoleProcessServer(MultiprocessServer):
         self._polls = itertools.count(1)
         self._state = ProcessState(0, (), ModelsReport(), awaits_live=False)
         self._wanted: ServedModels | None = None
-        self._is_listening = self._is_withdrawn = False
+        self._is_listening = self._has_listened = self._is_withdrawn = False
         self._merged.refresh = self._poll
 
     @property
@@ -90,6 +104,7 @@ class SoleProcessServer(MultiprocessServer):
             take_over(config.http_host, config.http_port)
         self._is_listening = True
         self._call(Listen())
+        self._has_listened = True
 
     def wait_serving(self, timeout_s: float) -> None:
         """Wait until the child has received the model and warmed up, or the timeout passes."""
@@ -111,12 +126,12 @@ class SoleProcessServer(MultiprocessServer):
     def awaits_live(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         state, wanted = self._state, self._wanted
-        return state.awaits_live or (wanted is not None and not state.models.version)
+        return state.awaits_live or (wanted is not None and wanted.version != state.models.version)
 
     def turn_to(self, wanted: ServedModels) -> None:
         """Set the desired models without waiting for them to load."""
         self._wanted = wanted
-        self._order(wanted)
+        self._order(_WithClosures(wanted))
         self._poll()
 
     def report(self) -> ModelsReport:
@@ -152,7 +167,7 @@ class SoleProcessServer(MultiprocessServer):
     def _call(self, message: object) -> None:
         """Send an order, and wait until the child has carried it out. Raises ServerStartError."""
         self._order(message)
-        if not self._poll(START_S) and not self._stopping:
+        if not self._poll(START_S) and (self._fault or not self._stopping):
             raise ServerStartError(self._fault or "the serving process exited while starting")
 
     def _reload(self) -> None:
@@ -161,7 +176,7 @@ class SoleProcessServer(MultiprocessServer):
     def _greet(self, process: ServingProcess) -> None:
         self._state = replace(self._state, models=ModelsReport(), awaits_live=False)
         if self._wanted is not None:
-            process.offer(self._wanted)
+            process.offer(_WithClosures(self._wanted))
         if self._is_withdrawn:
             process.offer(Withdraw())
 
@@ -186,5 +201,9 @@ class SoleProcessServer(MultiprocessServer):
                     process.is_serving, self._fault = True, None
                     self._changed.notify_all()
                 self._on_change()
+            case StartFailed(reason) if not self._has_listened:
+                with self._changed:  # a replacement would fail too
+                    self._fault, self._stopping = reason, True
+                    self._changed.notify_all()
             case _:
                 super()._hear(instance, process, message)

@@ -6,6 +6,7 @@ import ctypes
 import itertools
 import mmap
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
@@ -135,7 +136,7 @@ def _mapped(fd: int, size: int, access: int) -> U8:
         raise SpecError(
             f"cannot map {size:,} bytes of shared memory ({error}); lower capacity_rows"
         ) from error
-    if hasattr(mmap, "MADV_HUGEPAGE"):
+    with suppress(AttributeError, OSError):  # a kernel without huge pages
         mapping.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(mapping, dtype=np.uint8)
 

@@ -73,6 +73,9 @@ class LocalRun:
         """
         if not serve:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))
+        elif not plan.serve.in_child and not plan.serve.why_in_threads:
+            why = "the job was not started by trilith serve"
+            plan = replace(plan, serve=replace(plan.serve, why_in_threads=why))
         self._clock = clock
         self._on_progress = on_progress
         start_tracing(plan.tracing, plan.name)  # before servers and clients are created

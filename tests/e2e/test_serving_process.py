@@ -1,0 +1,117 @@
+"""`trilith serve` answers requests in a child process, which users notice only in the job's status."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from dataclasses import replace
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from tests.conditions import until
+from tests.e2e.jobs import write_job
+from tests.e2e.processes import start
+from tests.e2e.served_models import DEADLINE_S, is_ready
+from tests.e2e.serving import serving
+from tests.e2e.tiers import learn_base, over_base, write_weekly
+from tests.ports import free_port
+from tests.processes import is_running, wait_until_gone
+from trilith.base.clock import SystemClock
+from trilith.cluster.admin.client import AdminClient
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.ps.store.serving_record import ModelSource
+from trilith.serving.client import PredictClient
+from trilith.serving.errors import ServerStartError
+from trilith.serving.multiprocess.fork_client import ForkClient
+
+__all__ = ["start"]
+
+pytestmark = pytest.mark.system
+
+
+def served(start, job):
+    """Start the job, and return its process, an admin client and the serving address."""
+    process = start("serve", job, "--plain")
+    admin = AdminClient(process.wait_for(r"ps-admin reaches this job at (\S+)")[1])
+    return process, admin, process.wait_for(r"serving small on (\S+:\d+)")[1]
+
+
+def ready_replica(admin, other_than=None):
+    def look():
+        replicas = admin.status().replicas
+        return next((one for one in replicas if one.ready and one.serving_pid != other_than), None)
+
+    until(look)
+    return look()
+
+
+def model_at(target):
+    with PredictClient(target, timeout_s=DEADLINE_S) as client:
+        return client.predict({"user_id": 1}, [{"item_id": 2}]).model
+
+
+def family_of(process):
+    return [one.pid for one in psutil.Process(process.pid).children(recursive=True)]
+
+
+def test_the_child_has_priority_and_ends_with_the_job_however_that_ends(start, tmp_path) -> None:
+    listen, metrics = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    job = write_job(tmp_path, serve={"listen": listen, "metrics": metrics})
+    for number in (signal.SIGKILL, signal.SIGTERM):  # the second job needs the ports of the first
+        process, admin, _ = served(start, job)
+        assert model_at(listen) == "small"
+        with urlopen(f"http://{metrics}", timeout=DEADLINE_S) as page:
+            assert re.search(
+                r'requests_total{code="OK",method="Predict"} 1.0', page.read().decode()
+            )
+        with admin:
+            child, family = ready_replica(admin).serving_pid, family_of(process)
+        assert child in family
+        process.wait_for("end of stream")
+        lower = min(19, os.getpriority(os.PRIO_PROCESS, child) + 5)
+        assert os.getpriority(os.PRIO_PROCESS, process.pid) == lower
+        process.end(number)  # reads standard error, which the family shares, to its end
+        wait_until_gone(family)
+
+
+def test_a_killed_child_is_replaced_on_its_port_with_the_promoted_model(start, tmp_path) -> None:
+    write_weekly(tmp_path)
+    learn_base(tmp_path, 512)
+    challenger = over_base(tmp_path, job="challenger")
+    with LocalRun(challenger, clock=SystemClock(), serve=False) as run:
+        run.run()
+    source = ModelSource("", (tmp_path / "live.yaml").read_text(), "live.yaml", str(tmp_path))
+    process, admin, target = served(start, write_job(tmp_path, store={"url": "store"}))
+    with admin:
+        admin.add_model(source, 0.0, new_columns=False)
+        until(lambda: is_ready(admin, "challenger"))
+        admin.promote("challenger", max_behind_s=1e9)
+        assert model_at(target) == "challenger"
+        child = ready_replica(admin).serving_pid
+        os.kill(child, signal.SIGKILL)
+        child = ready_replica(admin, other_than=child).serving_pid
+        assert model_at(target) == "challenger"
+        admin.promote("small", max_behind_s=1e9)
+        admin.remove_model("challenger")
+        assert model_at(target) == "small"
+    assert process.end(signal.SIGTERM)[0] == 0
+    assert not is_running(child)
+
+
+def test_threads_serve_if_the_child_cannot_start(tmp_path, monkeypatch, caplog) -> None:
+    def fail(*_):
+        raise ServerStartError("no more processes")
+
+    monkeypatch.setattr(ForkClient, "fork", fail)
+    plan = resolve(load_job(write_job(tmp_path)))
+    with serving(replace(plan, serve=replace(plan.serve, in_child=True))) as run:
+        assert model_at(run.addresses) == "small"
+        replica = ready_replica(run.target, other_than=0)
+    assert replica.serving_pid is None
+    assert "no more processes" in replica.why_in_threads
+    assert replica.why_in_threads in caplog.text

@@ -1,0 +1,38 @@
+"""Which jobs `trilith serve` answers from a child process."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.jobs import TORCH, job_text
+from trilith.job import parse_job
+from trilith.job.resolve_serving import why_in_threads
+
+
+def why(**changes):
+    return why_in_threads(parse_job(job_text(**changes), file="job.yaml", folder=Path()).settings)
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"serve": {"processes": 1}}, "serve.processes"),
+        ({"serve": {"parts": 2}}, "serve.parts"),
+        ({"base": {"job": "weekly.yaml"}}, "base model"),
+        ({"computed": {"band": {"function": "a:b", "of": {"price": "number"}}}}, "computed"),
+        ({"model": TORCH}, "PyTorch"),
+        ({"serve": {"modules": ["next:Ranker"]}}, "PyTorch"),
+        ({"features": [{"name": "title", "kind": "text"}]}, "text encoder"),
+    ],
+)
+def test_threads_serve_a_job_that_needs_more_than_shared_rows(changes, reason) -> None:
+    assert reason in why(**changes)
+
+
+def test_a_child_serves_by_default_if_the_system_has_memory_files(monkeypatch) -> None:
+    assert why() == ""
+    monkeypatch.delattr(os, "memfd_create")
+    assert "shared memory" in why()
