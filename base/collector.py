@@ -27,3 +27,8 @@ def skip_needless_collections() -> None:
 
     gc.callbacks.append(promote_imported)
     atexit.register(gc.freeze)
+
+
+def collect_at_exit() -> None:
+    """Restore the collections at exit. A user's module may rely on them, for example to flush its files."""
+    atexit.unregister(gc.freeze)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -12,6 +13,7 @@ import xxhash
 from trilith.base import PACKAGE_ROOT
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 
@@ -29,12 +31,20 @@ def sources_hash(root: Path) -> str:
     """Hash the paths and contents of the packages' .py files under `root` to 16 hex digits."""
     digest = xxhash.xxh3_64()
     for package in sorted(root.iterdir()):
-        for path in sorted(package.rglob("*.py")):
-            source = path.read_bytes()
+        for path in _sources(str(package)):
+            with open(path, "rb", buffering=0) as file:  # noqa: PTH123  pathlib takes twice as long
+                source = file.read()
             # Include the length, so that the boundary between paths and contents is unambiguous.
-            digest.update(f"{path.relative_to(root).as_posix()}\0{len(source)}\0".encode())
+            digest.update(f"{path.removeprefix(str(root))}\0{len(source)}\0".encode())
             digest.update(source)
     return digest.hexdigest()
+
+
+def _sources(package: str) -> Iterator[str]:
+    """Yield the paths of the .py files under a folder, in a fixed order."""
+    for folder, folders, files in os.walk(package):
+        folders[:] = sorted({*folders} - {"__pycache__"})
+        yield from (f"{folder}/{name}" for name in sorted(files) if name.endswith(".py"))
 
 
 def describe(fingerprint: str) -> str:

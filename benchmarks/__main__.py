@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 NAMES = (
+    "startup",
     "table",
     "scale",
     "train",

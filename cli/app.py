@@ -5,31 +5,20 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+import typer
 
 from trilith.base.rpc.listening import allow_more_files
 from trilith.base.switching import SWITCH_INTERVAL_S
-from trilith.cli.backtest import backtest
-from trilith.cli.compare import compare
-from trilith.cli.demo import demo
-from trilith.cli.evaluate import evaluate
-from trilith.cli.events import events_app
 from trilith.cli.exit_codes import EXIT_CODES
-from trilith.cli.explain import explain
-from trilith.cli.init import init
-from trilith.cli.job import job_app
-from trilith.cli.join import join
-from trilith.cli.load import load
-from trilith.cli.models import models_app, promote
-from trilith.cli.predict import predict
-from trilith.cli.recommend import recommend
-from trilith.cli.score import score
-from trilith.cli.serve import serve
-from trilith.cli.stop import stop
 from trilith.cli.terminal.console_app import console_app, reflow
 from trilith.cli.terminal.standard_streams import run_command
-from trilith.cli.train import train
-from trilith.cli.tune import tune
-from trilith.cli.warm_up import warm_up
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 _HELP = """Train recommendation models on a live stream, and serve each update within seconds.
 
@@ -43,30 +32,51 @@ Examples:
   trilith job reference features                  look up job file keys
 """
 
-app = console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
-app.command()(demo)
-app.command()(init)
-app.command()(train)
-app.command()(serve)
-app.command()(compare)
-app.command()(tune)
-app.command()(backtest)
-app.command()(join)
-app.command()(stop)
-app.command()(predict)
-app.command()(recommend)
-app.command()(load)
-app.command()(score)
-app.command()(explain)
-app.command()(evaluate)
-app.command()(promote)
-app.command()(warm_up)
-app.add_typer(models_app, name="models")
-app.add_typer(job_app, name="job")
-app.add_typer(events_app, name="events")
+# Each command's function or group of subcommands in trilith.cli, in the order of the help.
+_COMMANDS = {
+    "demo": "demo.demo",
+    "init": "init.init",
+    "train": "train.train",
+    "serve": "serve.serve",
+    "compare": "compare.compare",
+    "tune": "tune.tune",
+    "backtest": "backtest.backtest",
+    "join": "join.join",
+    "stop": "stop.stop",
+    "predict": "predict.predict",
+    "recommend": "recommend.recommend",
+    "load": "load.load",
+    "score": "score.score",
+    "explain": "explain.explain",
+    "evaluate": "evaluate.evaluate",
+    "promote": "models.promote",
+    "warm-up": "warm_up.warm_up",
+    "models": "models.models_app",
+    "job": "job.job_app",
+    "events": "events.events_app",
+}
 
 
-reflow(app)
+def _app_of(names: Iterable[str]) -> typer.Typer:
+    """Return the application with these commands, and import only their modules."""
+    app = console_app("trilith", help_text=_HELP, exit_codes=EXIT_CODES)
+    for name in names:
+        module, _, attribute = _COMMANDS[name].partition(".")
+        command = getattr(import_module(f"trilith.cli.{module}"), attribute)
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name)
+        else:
+            app.command(name)(command)
+    reflow(app)
+    return app
+
+
+@cache
+def __getattr__(name: str) -> typer.Typer:
+    """Build `app`, the application with all commands, on first use."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _app_of(_COMMANDS)
 
 
 # Set before numpy loads. The matrices are small and all cores are already busy, so contending BLAS threads
@@ -82,4 +92,4 @@ def main() -> None:
     if os.getpid() == 1:
         # PID 1 in a container receives only the signals for which it has a handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    run_command(app)
+    run_command(_app_of(_COMMANDS.keys() & sys.argv[1:2] or _COMMANDS))

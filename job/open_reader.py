@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from trilith.ingest.sources import click_logs, columnar
+from trilith.ingest.sources import click_logs
 from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.delimited_text import DelimitedFormat
 from trilith.ingest.sources.jsonl import JsonLinesReader
@@ -87,9 +87,13 @@ def reader_of(
 
             return RayDataParquetReader(select=columns)
         case ParquetSource():
-            return columnar.ParquetReader(select=columns)
+            from trilith.ingest.sources.columnar import ParquetReader
+
+            return ParquetReader(select=columns)
         case ArrowSource():
-            return columnar.ArrowReader(select=columns)
+            from trilith.ingest.sources.columnar import ArrowReader
+
+            return ArrowReader(select=columns)
         case CriteoSource():
             return click_logs.criteo_reader()
         case AvazuSource():

@@ -18,7 +18,6 @@ from trilith.job.resolve_access import LAST_PORT, access, host_and_port
 from trilith.job.resolve_examples import heads_of, unique_events
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.store.settings import InitFromSection, StoreSection
-from trilith.serving.server.impressions import ITEM, RESERVED
 from trilith.worker.stream.replay import ReplaySpec
 
 if TYPE_CHECKING:
@@ -186,6 +185,8 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
             ("serve", "impressions", "item"),
             f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
         )
+    from trilith.serving.server.impressions import ITEM, RESERVED
+
     taken = sorted(RESERVED & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
     if taken:
         errors.reject(

@@ -9,7 +9,6 @@ from trilith.job.job_columns import named_columns
 from trilith.job.resolve_examples import draws_negatives
 from trilith.job.resolve_streams import reads_examples
 from trilith.model.served_scores import ServedScores
-from trilith.serving.server.impressions import MODEL
 
 if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
@@ -31,5 +30,7 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     # Drawn negatives and the items of a list would repeat the score of their record.
     if draws_negatives(job) or settings.explode is not None or SCORE in named_columns(job):
         return None
+    from trilith.serving.server.impressions import MODEL
+
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
     return ServedScores(SCORE, MODEL, job.name, of_numbers)

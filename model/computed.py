@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.collector import collect_at_exit
 from trilith.model.errors import FeatureError
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.plain_values import number_lists, numbers_given, text_lists, texts_given
@@ -182,6 +183,7 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
     module, colon, name = path.partition(":")
     if not (module and colon and name):
         raise FeatureError(path, "not a valid function reference; write MODULE:NAME")
+    collect_at_exit()
     sys.path.insert(0, str(folder))
     try:
         found: Any = importlib.import_module(module)

@@ -5,15 +5,17 @@ Interface: `main` is the entry point. The trilith command reuses `options`, `scr
 
 import sys
 
-from trilith.base.collector import skip_needless_collections
-
 __all__ = ["main"]
 
 
 def main() -> None:
     """The console script. Ctrl-C ends it with 130 while it loads, too."""
-    skip_needless_collections()
     try:
+        from trilith.base.collector import skip_needless_collections
+        from trilith.base.dataclass_cache import cache_dataclass_methods
+
+        skip_needless_collections()
+        cache_dataclass_methods()
         from trilith.cli.admin.app import main as run
 
         run()
