@@ -178,6 +178,9 @@ class JoinInputs:
         self._away_us = away_us
         self._rest_s = rest_s
         self._closed = threading.Event()
+        # Set by the reading threads: after each poll, and for the partitions whose last poll was empty.
+        self._has_responded = threading.Event()
+        self._caught_up: set[tuple[str, str]] = set()
         self._partitions: dict[tuple[str, str], _Partition] = {}
         for stream, source in sources.items():
             recognise(source, self._positions[stream])
@@ -222,20 +225,27 @@ class JoinInputs:
         return found
 
     def _next(self, deadline_s: float) -> StreamChunk | None:
+        self._has_responded.clear()
+        found = self._ready()
+        if found is not None or self.have_ended:
+            return found
+        self._has_responded.wait(deadline_s - self._clock.monotonic_s())
+        return self._ready()
+
+    def _ready(self) -> StreamChunk | None:
+        """Return a chunk of the partition that is furthest behind and has records, if there is one."""
         for one in self._partitions.values():
-            self._fill(one, 0.0)
+            for _ in range(_DEPTH):  # empty polls may precede the records
+                if not self._fill(one, 0.0):
+                    break
         by_age = sorted(
             (one for one in self._partitions.values() if not one.has_ended),
             key=lambda one: one.newest_us,
         )
         for one in by_age:
-            if one.next is None and one.quiet_from_s is None:
+            if one.next is None and (one.stream, one.name) not in self._caught_up:
                 # This partition lags the others and is still being read.
-                self._fill(one, _TIMEOUT_S)
-            if one.next is not None:
-                return self._taken(one, one.next)
-        for one in by_age:
-            self._fill(one, max(0.0, deadline_s - self._clock.monotonic_s()) / len(by_age))
+                self._fill(one, _TIMEOUT_S if one.quiet_from_s is None else 0.0)
             if one.next is not None:
                 return self._taken(one, one.next)
         return None
@@ -256,24 +266,26 @@ class JoinInputs:
             for name in source.partitions():
                 if (stream, name) not in self._partitions:
                     begin = self._positions[stream].setdefault(name, 0)
-                    chunks = Prefetcher(self._answers(source, name, begin), _DEPTH)
+                    chunks = Prefetcher(self._answers(stream, name, begin), _DEPTH)
                     away_us = self._away_us
                     pauses = [_Pause(away_us, self.newest_us + away_us)] if away_us else []
                     self._partitions[stream, name] = _Partition(
                         stream, name, chunks, self._polled_at_s, pauses
                     )
 
-    def _fill(self, one: _Partition, timeout_s: float) -> None:
+    def _fill(self, one: _Partition, timeout_s: float) -> bool:
+        """Process a partition's next poll, unless it has records waiting. Return whether there was one."""
         if one.next is not None or one.has_ended:
-            return
+            return False
         try:
             found = one.chunks.next_within(timeout_s)
         except StopIteration:
             one.has_ended = True
-            return
+            return False
         if found is IDLE:
-            return
+            return False
         one.hear(found)
+        return True
 
     def _taken(self, one: _Partition, chunk: EventChunk) -> StreamChunk:
         one.next = None
@@ -291,13 +303,17 @@ class JoinInputs:
         shared = self._shared.get(one.stream)
         return StreamChunk(one.stream, chunk if shared is None else shared.own(chunk))
 
-    def _answers(self, source: Source, partition: str, begin: int) -> Iterator[_Poll]:
+    def _answers(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
+        source = self._sources[stream]
         taken_us, was_quiet = self.newest_us, True
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
                 return  # a silent source never yields, so its thread must stop here
+            mark = self._caught_up.add if chunk.is_quiet else self._caught_up.discard
+            mark((stream, partition))
             if not chunk.is_silent:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
+                self._has_responded.set()
             if chunk.is_quiet:
                 wait = getattr(source, "wait", None)
                 if self._rest_s and not was_quiet:

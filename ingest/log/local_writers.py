@@ -25,6 +25,11 @@ def closed(identity: str) -> None:
     _waiting.pop(identity, None)
 
 
+def is_open(identity: str) -> bool:
+    """Return whether this process writes a log."""
+    return identity in _waiting
+
+
 def wake(identity: str) -> None:
     """Wake the readers that wait for a log."""
     for event in tuple(_waiting.get(identity, ())):

@@ -49,6 +49,8 @@ class WriterWatch:
         if not found[1] or found != self._heard:
             self._heard = found
             return False
+        if local_writers.is_open(self._log.identity):
+            return True
         with NoWriter(self._log.folder) as lock:
             if not lock.is_held:
                 return True
