@@ -7,9 +7,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
+from trilith.ps.kernels.intrinsics import load
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
+
+# The steps of a binary search among the 15 quantiles.
+_STEPS = (8, 4, 2, 1)
 
 
 @inlined
@@ -38,29 +42,20 @@ def _write_scores(
             for i in range(begin, end):
                 level[i] = mean / np.float32(end - begin)
             begin = end
+        least, most = scores[0], scores[q - 1]
         for i in range(n):
-            x = values[i, column]
-            if x != x:
-                out[i, column] = np.float32(0)
-            elif x < known[0]:
-                out[i, column] = scores[0]
-            elif x > known[q - 1]:
-                out[i, column] = scores[q - 1]
-            else:
-                above, left = 0, q  # the first quantile that is not below x
-                while left > 0:
-                    half = left >> 1
-                    if known[above + half] < x:
-                        above += half + 1
-                        left -= half + 1
-                    else:
-                        left = half
-                if known[above] == x or above == 0:
-                    out[i, column] = level[above]
-                else:
-                    low, high = known[above - 1], known[above]
-                    share = (x - low) / (high - low)
-                    out[i, column] = level[above - 1] + share * (level[above] - level[above - 1])
+            # Nothing here branches, because the processor cannot predict a value's quantile.
+            x, above = values[i, column], 0
+            for step in _STEPS:  # find the first quantile that is not below x
+                above += step * np.int64(load(known, above + step - 1) < x)
+            above = min(above, q - 1)
+            below = max(above - 1, 0)
+            low, high = load(known, below), load(known, above)
+            lower, upper = load(level, below), load(level, above)
+            score = upper if high == x else lower + (x - low) / (high - low) * (upper - lower)
+            score = most if x > known[q - 1] else score
+            score = least if x < known[0] else score
+            out[i, column] = score if x == x else np.float32(0)
 
 
 @called_with(matrices="values quantiles out")
@@ -71,9 +66,9 @@ def normal_scores(
     """Copy `values` (float32[n, k]) to `out`, replacing the given columns with their normal scores.
 
     columns: int64[c]. quantiles: float32[c, 1 + q], a count followed by the quantile at each of `scores`
-        (float32[q], ascending). level: float32[q], scratch. Scores are interpolated between quantiles and
-        clamped outside them. A value equal to several quantiles gets the mean of their scores. NaN maps to 0,
-        as does every value of a column whose count is 0.
+        (float32[q], ascending, q = 15). level: float32[q], scratch. Scores are interpolated between
+        quantiles and clamped outside them. A value equal to several quantiles gets the mean of their scores.
+        NaN maps to 0, as does every value of a column whose count is 0.
     """
     _write_scores(values, columns, quantiles, scores, level, out)
 

@@ -8,11 +8,13 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import called_with, inlined, kernel
+from trilith.model.kernels.comparing import halves_below
+from trilith.ps.kernels.lanes import LANES, lanes_of, load_lanes, store_lanes
 
 # How a statistic is transformed within its slate.
 PLAIN, LEAD, RANK, SIZE = 0, 1, 2, 3
 # Up to this slate size, comparing all pairs is faster than sorting.
-SHORT_SLATE = 32
+SHORT_SLATE = 512
 
 
 @inlined
@@ -40,6 +42,24 @@ def _count_below(ordered: F32, size: Int, value: np.float32, equal: bool) -> Int
         else:
             left = half
     return low
+
+
+@inlined
+def _count_halves(values: F32, halves: F32) -> None:
+    """Set halves[i] to twice the number of values below values[i], plus the number equal to it."""
+    size = len(values)
+    if size < LANES:
+        for i in range(size):
+            halves[i] = 0
+            for j in range(size):
+                halves[i] += np.int64(values[j] < values[i]) + np.int64(values[j] <= values[i])
+        return
+    for block in range(0, size, LANES):
+        at = min(block, size - LANES)
+        own, total = load_lanes(values, at), lanes_of(np.float32(0))
+        for j in range(size):
+            total = total + halves_below(lanes_of(values[j]), own)
+        store_lanes(halves, at, total)
 
 
 @inlined
@@ -75,12 +95,11 @@ def within_slate(
                 rank = np.float32((lower + upper) / (2.0 * size))
                 out[i, column] = value if math.isnan(value) else rank
         else:
-            for i in range(begin, end):
-                value, below = measured[m, i], 0
-                for j in range(begin, end):
-                    below += 2 * (measured[m, j] < value) + (measured[m, j] == value)
-                rank = np.float32(below / (2.0 * size))
-                out[i, column] = value if math.isnan(value) else rank
+            values, halves = measured[m, begin:end], ordered[:size]
+            _count_halves(values, halves)
+            for i in range(size):
+                rank = np.float32(halves[i] / (2.0 * size))
+                out[begin + i, column] = values[i] if math.isnan(values[i]) else rank
 
 
 @called_with(matrices="measured inputs out")

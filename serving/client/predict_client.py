@@ -11,7 +11,7 @@ from trilith.serving.client.upstream import Upstream
 from trilith.serving.exploration.messages import explore_message
 from trilith.serving.prediction import explained_of, prediction_of
 from trilith.serving.recommend.messages import recommend_request, recommendation_of, similar_texts
-from trilith.serving.requests import named_request, packed_request
+from trilith.serving.requests import compact_request, named_request, packed_request
 
 if TYPE_CHECKING:
     import random
@@ -86,7 +86,7 @@ class PredictClient(ServiceClient):
         Raises FeatureValueError for a value that cannot be sent, or a PredictError: RequestRefusedError,
         TooLargeError, NoReplicaError, BusyError, PredictTimeoutError or ServerFaultError.
         """
-        request = named_request(context, candidates)
+        request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
         if explore is not None:
             request.explore.CopyFrom(explore_message(explore))
