@@ -1,0 +1,62 @@
+"""Compare a closed loop's impressions with the inputs that training extracts from its examples."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.ingest.arrow import where
+from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.sources.log_source import LogSource
+from trilith.ingest.stream.events import only_counted
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.model.packed import unpack
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import F32
+
+
+class Checksum(NamedTuple):
+    """A stream's number of records, and a hash of their keys and statistics that ignores their order."""
+
+    records: int
+    value: int
+
+
+def audit(job: Path) -> tuple[Checksum, Checksum]:
+    """Return the checksums of the impressions and of the examples of a job that has stopped."""
+    spec = resolve(load_job(job)).examples.features
+    statistics = spec.statistics
+    if statistics is None:
+        raise ValueError("the job has no statistics")
+
+    def served(records: pa.RecordBatch) -> F32:
+        return unpack(records.column(statistics.column), len(statistics.inputs))[0]
+
+    def trained(records: pa.RecordBatch) -> F32:
+        return statistics.within(spec.extract(records, np.zeros(len(records), np.int64)).dense)
+
+    streams = job.parent / "events"
+    return _checksum(streams / "impressions", served), _checksum(streams / "examples", trained)
+
+
+def _checksum(stream: Path, inputs_of: Callable[[pa.RecordBatch], F32]) -> Checksum:
+    source, count, total = LogSource(stream, follow=False), 0, 0
+    for chunk in (one for name in source.partitions() for one in source.read(name, 0)):
+        is_counter = only_counted(chunk.columns)
+        records = chunk.columns if is_counter is None else where(chunk.columns, ~is_counter)
+        if records.num_rows:
+            bits = inputs_of(records).view(np.uint32)
+            factors = np.random.default_rng(0).integers(1 << 63, size=bits.shape[1], dtype="u8")
+            hashes = (np.einsum("ij,j->i", bits, factors * 2 + 1) + 1) * (
+                keys_of(records)[0][:, 0] | 1
+            )
+            count, total = count + records.num_rows, total + int(hashes.sum())
+    return Checksum(count, total % (1 << 64))
