@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     import numpy.typing as npt
 
@@ -78,6 +79,31 @@ class FidColumn:
         return FidColumn(fids, np.append(0, np.cumsum(lengths)))
 
 
+class ColumnSlices(Mapping[str, FidColumn]):
+    """Views of the same range of examples in each of a larger batch's columns, which are made on first use.
+
+    Per-example training reads the columns of `whole` directly (model.flatten), and so makes no views.
+    """
+
+    __slots__ = ("_views", "rows", "whole", "whole_size")
+
+    def __init__(self, whole: Mapping[str, FidColumn], whole_size: int, rows: slice) -> None:
+        self.whole, self.whole_size, self.rows = whole, whole_size, rows
+        self._views: dict[str, FidColumn] = {}
+
+    def __getitem__(self, name: str) -> FidColumn:
+        view = self._views.get(name)
+        if view is None:
+            view = self._views[name] = self.whole[name].part(self.rows)
+        return view
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.whole)
+
+    def __len__(self) -> int:
+        return len(self.whole)
+
+
 class IdTexts(NamedTuple):
     """Unique feature IDs (uint64[n]) and their original canonical strings (object[n] of UTF-8 bytes)."""
 
@@ -128,7 +154,7 @@ class Batch:
 
     def part(self, rows: slice, spans: Spans) -> Batch:
         """Return a view of a contiguous range of examples. `spans` are the stream offsets of that range."""
-        columns = {name: column.part(rows) for name, column in self.columns.items()}
+        columns = ColumnSlices(self.columns, self.size, rows)
         names = self.names
         if names is not None:
             names = names.among(np.concatenate([column.fids for column in columns.values()]))

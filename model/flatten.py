@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.batch import FidColumn
+from trilith.model.batch import ColumnSlices, FidColumn
 from trilith.model.kernels.interleave import interleave
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
@@ -30,19 +30,53 @@ class Flat(NamedTuple):
     field_offsets: I64 | None
     values: F32 | None
 
+    def part(self, rows: slice, fields: int) -> Flat:
+        """Return the feature IDs of a contiguous range of examples, as views where possible."""
+        offsets = self.offsets[rows.start : rows.stop + 1]
+        begin, end = offsets[0], offsets[-1]
+        starts = self.field_offsets
+        return Flat(
+            self.fids[begin:end],
+            self.offsets[: len(offsets)] if starts is None else offsets - begin,
+            None
+            if starts is None
+            else starts[rows.start * fields : rows.stop * fields + 1] - begin,
+            None if self.values is None else self.values[begin:end],
+        )
+
+
+class Flattener:
+    """Flattens consecutive batches. Batches that are parts of one larger batch are flattened in one step."""
+
+    def __init__(self, fields: Sequence[FidField]) -> None:
+        self._fields = fields
+        self._last: tuple[Mapping[str, FidColumn], Flat] | None = None
+
+    def flatten(self, batch: Batch) -> Flat:
+        """Return the same arrays as flatten(). They may be views, so do not modify them."""
+        columns = batch.columns
+        if not isinstance(columns, ColumnSlices):
+            return flatten(batch, self._fields)
+        if self._last is None or self._last[0] is not columns.whole:
+            self._last = columns.whole, _flat(columns.whole, columns.whole_size, self._fields)
+        return self._last[1].part(columns.rows, len(self._fields))
+
 
 def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
     """Copy a batch's feature IDs into example-major arrays. Attention-pooled fields are left empty."""
+    return _flat(batch.columns, batch.size, fields)
+
+
+def _flat(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]) -> Flat:
     columns = [
-        FidColumn.empty(batch.size) if field.is_attended else batch.columns[field.name]
-        for field in fields
+        FidColumn.empty(size) if field.is_attended else named[field.name] for field in fields
     ]
     if all(column.offsets is None for column in columns):
         whole = [np.ascontiguousarray(column.fids) for column in columns]
         addresses = np.array([fids.ctypes.data for fids in whole], dtype=np.int64)
-        fids = np.empty(batch.size * len(whole), dtype=np.uint64)
-        interleave(addresses, batch.size, fids)
-        return Flat(fids, np.arange(batch.size + 1, dtype=np.int64) * len(columns), None, None)
+        fids = np.empty(size * len(whole), dtype=np.uint64)
+        interleave(addresses, size, fids)
+        return Flat(fids, np.arange(size + 1, dtype=np.int64) * len(columns), None, None)
     lengths = np.stack([column.lengths for column in columns], axis=1)
     # Where each field of each example begins in fids.
     begins = np.zeros(lengths.size + 1, dtype=np.int64)

@@ -149,6 +149,8 @@ class BatchLoop:
         self._sampler = None if make is None else RetrievalSampler(make(), k)
         # When the stream was last idle.
         self._quiet_s = 0.0
+        # Whether the current learner trains one example at a time.
+        self._is_by_example = False
 
     def learn(
         self,
@@ -225,7 +227,9 @@ class BatchLoop:
         """Yield the batches in the form that the learner takes."""
         if self._recommends or any(one.id_columns for one in self._settings.enrichers):
             return without_lookups(batches)  # the IDs are not needed, or not known yet
-        return (with_lookups if learner.needs_lookups else flattened)(batches, self._layout)
+        if not learner.needs_lookups:
+            return flattened(batches, self._layout)
+        return with_lookups(batches, self._layout, flat=self._is_by_example)
 
     def _alignment(
         self, own: Assignment, client: RoutingClient, is_over: Callable[[], bool]
@@ -259,7 +263,9 @@ class BatchLoop:
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.things)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
-        if settings.grain == "example" or (settings.grain == "auto" and has_local_shard(client)):
+        grain = settings.grain
+        self._is_by_example = grain == "example" or (grain == "auto" and has_local_shard(client))
+        if self._is_by_example:
             return example_learner(
                 model, self._layout, client, own.generation, stages, compensation
             )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.stream.events import close_stream
 from trilith.model.batch import Inputs
-from trilith.model.flatten import flatten
+from trilith.model.flatten import Flattener
 from trilith.model.lookup import LookupBuilder
 from trilith.worker.step import (
     NO_STATE,
@@ -234,13 +234,22 @@ class BatchLearner(SynchronousLearner):
         return self._client.push(step.push(self._generation, ready.state))
 
 
-def with_lookups(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Yield each batch with its deduplicated feature IDs, which are computed ahead on the reader thread."""
-    lookups = LookupBuilder(layout.tables)
+def with_lookups(
+    batches: Iterable[Prepared], layout: FeatureLayout, *, flat: bool = False
+) -> Iterator[Ready]:
+    """Yield each batch with its deduplicated feature IDs, which are computed ahead on the reader thread.
+
+    flat: Whether to flatten the feature IDs too, for a per-example learner.
+    """
+    lookups, flattener = LookupBuilder(layout.tables), Flattener(layout.fields)
     try:
         for prepared in batches:
-            known = prepared.lookups
-            yield Ready(prepared, lookups.build(prepared.batch) if known is None else known)
+            batch, known = prepared.batch, prepared.lookups
+            yield Ready(
+                prepared,
+                lookups.build(batch) if known is None else known,
+                flat=flattener.flatten(batch) if flat else None,
+            )
     finally:
         close_stream(batches)
 
@@ -256,8 +265,9 @@ def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
 
 def flattened(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
     """Yield batches with their feature IDs flattened by example, for a per-example learner."""
+    flattener = Flattener(layout.fields)
     try:
         for prepared in batches:
-            yield Ready(prepared, {}, flat=flatten(prepared.batch, layout.fields))
+            yield Ready(prepared, {}, flat=flattener.flatten(prepared.batch))
     finally:
         close_stream(batches)

@@ -9,7 +9,7 @@ import numpy as np
 from trilith.base.jit.decorators import called_with, inlined, kernel
 from trilith.model.kernels.numbers import INT64_MIN_MAGNITUDE, MINUS, POINT, ZERO, digits_of
 from trilith.model.kernels.xxh3 import LONGEST, xxh3_of_text, xxh3_of_word
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.intrinsics import load, load_bytes, store
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I32, U8, U64, Bool
@@ -20,6 +20,11 @@ _IDENTITY_LIMIT = np.uint64(1 << 48)
 _PAIR = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio: makes a pair's order matter
 
 _PLUS, _E, _CAPITAL_E = 43, 101, 69  # in ASCII
+
+# Each of these has the same value in all eight bytes.
+_ZEROS = np.uint64(0x3030303030303030)
+_HIGH_BITS = np.uint64(0x8080808080808080)
+_ABOVE_NINE = np.uint64(0x7676767676767676)  # sets the high bit of a byte above 9
 
 # The size of the hash table for the few strings that are aliases of other values. A power of two.
 ALIAS_SLOTS = 512
@@ -73,26 +78,46 @@ def _means(identity: np.uint64, aliases: U64) -> np.uint64:
 
 
 @inlined
+def _value_of_digits(digits: np.uint64) -> np.uint64:
+    """Return the number whose 8 decimal digits are the bytes of a word, starting with the lowest byte."""
+    digits = (digits * np.uint64(10) + (digits >> np.uint64(8))) & np.uint64(0x00FF00FF00FF00FF)
+    digits = (digits * np.uint64(100) + (digits >> np.uint64(16))) & np.uint64(0x0000FFFF0000FFFF)
+    return (digits * np.uint64(10_000) + (digits >> np.uint64(32))) & np.uint64(0xFFFFFFFF)
+
+
+@inlined
 def fid_of_text(
     text: U8, begin: int, end: int, prefix: np.uint64, missing: np.uint64, aliases: U64
 ) -> tuple[np.uint64, bool]:
     """Return the feature ID of text[begin:end], and whether Python code must compute it instead."""
     if begin == end:
         return missing, False
-    negative = text[begin] == MINUS
-    first = begin + 1 if negative else begin
-    value, at, fits = digits_of(text, first, end)
-    if at > first and (text[first] != ZERO or at == first + 1):
-        fraction = at < end and _is_zero_fraction(text, at, end)
-        if at == end or fraction:
-            if negative and value > INT64_MIN_MAGNITUDE:
-                fits = False
-            if fits:
-                return prefix | integer_identity(
-                    ~value + np.uint64(1) if negative else value
-                ), False
-        if (fraction and not fits) or (end - first > 3 and _has_exponent(text, first, end)):
-            return missing, True
+    may_be_number = True
+    if end - begin <= 8 <= len(text) - begin:
+        # Most IDs fit in a word. Test all its bytes at once, because a loop's exit would be mispredicted.
+        unused = np.uint64(64 - 8 * (end - begin))
+        word, zeros = load_bytes(text, begin) << unused, _ZEROS << unused
+        digits = word - zeros
+        if (digits | (digits + _ABOVE_NINE)) & _HIGH_BITS == 0 and (
+            (text[begin] != ZERO) | (end - begin == 1)
+        ):
+            return prefix | _value_of_digits(digits), False
+        # Signs and the decimal point precede "0" in ASCII.
+        may_be_number = digits & ~word & _HIGH_BITS != 0
+    if may_be_number:
+        negative = text[begin] == MINUS
+        first = begin + 1 if negative else begin
+        value, at, fits = digits_of(text, first, end)
+        if at > first and (text[first] != ZERO or at == first + 1):
+            fraction = at < end and _is_zero_fraction(text, at, end)
+            if at == end or fraction:
+                if negative and value > INT64_MIN_MAGNITUDE:
+                    fits = False
+                if fits:
+                    value = ~value + np.uint64(1) if negative else value
+                    return prefix | integer_identity(value), False
+            if (fraction and not fits) or (end - first > 3 and _has_exponent(text, first, end)):
+                return missing, True
     if end - begin > LONGEST:
         return missing, True
     return prefix | _means(xxh3_of_text(text, begin, end) & _IDENTITY_MASK, aliases), False

@@ -5,6 +5,9 @@ creation does not depend on training results, unless the table evicts. See bench
 
 offsets: int64[n + 1], the start of each example's feature IDs.
 rows: int64[room_for_rows(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
+recent: uint64[RECENT], a direct-mapped cache of (hash tag, row number) that lasts between calls. An entry counts
+    only if its row has the right key, so the cache is never invalidated and cannot change a result (ADR 0102).
+mixed: uint64[RING + len(rows)], scratch for ps.kernels.lookup and for the IDs that the cache lacks.
 """
 
 from __future__ import annotations
@@ -12,19 +15,26 @@ from __future__ import annotations
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
-from trilith.base.jit.decorators import out_of_line
+from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.expire import living_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find, thin_out
+from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
+from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue
 from trilith.ps.kernels.push import admitted_row
-from trilith.ps.kernels.rows import touch
+from trilith.ps.kernels.rows import is_live, touch
 
 # The number of fids per run, chosen so that their rows are still in the L2 cache when they are updated.
 RUN = 2_048
+# The cache takes 256 KiB, so that it stays in the L2 cache together with the rows that it points to.
+_RECENT_BITS = 15
+RECENT = 1 << _RECENT_BITS
+_RECENT_SHIFT = np.uint64(64 - _RECENT_BITS)
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_NONE, _ONE, _ROW_MASK = np.uint64(0), np.uint64(1), np.uint64(0xFFFFFFFF)
+_MASK_BITS = 64
 
 
 def room_for_rows(longest: int, longest_slates: int = 0) -> int:
@@ -35,27 +45,37 @@ def room_for_rows(longest: int, longest_slates: int = 0) -> int:
     return 2 * (max(RUN, longest) + longest_slates)
 
 
-@out_of_line
-def _own_row(
-    t: TableArrays,
-    layout: RowLayout,
-    policies: SlotPolicies,
-    fid: np.uint64,
-    now_s: Int,
-    salt: np.uint64,
-    epoch: np.uint32,
-    capacity_rows: Int,
-    removed: U64,
+@inlined
+def _entry_of(fid: np.uint64) -> tuple[Int, np.uint64]:
+    """Return a feature ID's position in the cache, and its tag in the upper half of a word."""
+    bits = fid * _GOLDEN
+    return np.int64(bits >> _RECENT_SHIFT), (bits << np.uint64(_RECENT_BITS)) & ~_ROW_MASK
+
+
+@inlined
+def _ask_cache(
+    t: TableArrays, stride: Int, fids: U64, recent: U64, rows: I64, listed: I64, sought: U64
 ) -> Int:
-    """Find or create the row of a feature ID. Return -1 if the admission policy rejects the ID."""
-    bits = mix64(fid)
-    row = living_row(t, layout, policies, fid, bits, removed)
-    if row < 0:
-        row = admitted_row(t, layout, policies, fid, bits, 1, now_s, salt, capacity_rows, removed)
-        if row >= 0:
-            # Mark the new row dirty so that replicas get it even if it is never updated.
-            touch(t, layout, row, epoch)
-    return row
+    """Write each feature ID's likely row to `rows`. List the IDs without one, and return their number."""
+    n = np.int64(0)
+    for begin in range(0, fids.shape[0], _MASK_BITS):
+        # Collect the misses in a register, so that no address depends on an earlier comparison.
+        misses = np.int64(0)
+        for i in range(begin, min(fids.shape[0], begin + _MASK_BITS)):
+            at, tag = _entry_of(load(fids, i))
+            entry = load(recent, at) ^ tag
+            is_miss = entry > _ROW_MASK
+            row = np.int64(0) if is_miss else np.int64(entry)
+            store(rows, i, row)
+            prefetch_line(t.words, row * stride)
+            misses |= np.int64(is_miss) << (i - begin)
+        while misses:
+            i = begin + lowest_bit(misses)
+            misses &= misses - 1
+            store(listed, n, i)
+            store(sought, n, load(fids, i))
+            n += 1
+    return n
 
 
 @out_of_line
@@ -64,25 +84,39 @@ def _look_up(
     layout: RowLayout,
     policies: SlotPolicies,
     fids: U64,
+    recent: U64,
     mixed: U64,
     found: I64,
     rows: I64,
 ) -> Int:
-    """Look up existing rows and return the number of misses, which are listed in the second half of `rows`."""
-    n, listed_at = fids.shape[0], rows.shape[0] // 2
-    groups = (n + GROUP - 1) // GROUP
-    clock_s = load(t.counters, CLOCK_S)
-    missing = np.int64(0)
+    """Look up existing rows and return the number of misses. The second half of `rows` is scratch."""
+    listed, key_stride = rows[rows.shape[0] // 2 :], layout.stride // 2
+    n = _ask_cache(t, layout.stride, fids, recent, rows, listed, mixed[RING:])
+    sought, groups = mixed[RING : RING + n], (n + GROUP - 1) // GROUP
     for group in range(groups + STAGES - 1):
-        advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
+        advance(t, layout.stride, layout.stride, sought, group, groups, mixed, found)
         begin = (group - STAGES + 1) * GROUP
-        for i in range(max(begin, 0), min(n, begin + GROUP)):
-            row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
-            if row < 0 or is_overdue(t, layout, policies, row, load(fids, i), clock_s):
+        for k in range(max(begin, 0), min(n, begin + GROUP)):
+            row = verified_row(t, key_stride, sought, k, mixed, found)
+            store(rows, load(listed, k), row)
+            if row >= 0:
+                at, tag = _entry_of(load(sought, k))
+                store(recent, at, tag | np.uint64(row))
+    missing, clock_s = np.int64(0), load(t.counters, CLOCK_S)
+    for i in range(fids.shape[0]):
+        fid, row = load(fids, i), load(rows, i)
+        if row >= 0 and (
+            load(t.keys, row * key_stride) != fid
+            # The key field of a row that is not in use holds 0, -1 or a row number.
+            or ((fid + _ONE <= _ROW_MASK + _ONE) and (fid == _NONE or not is_live(t, layout, row)))
+            or is_overdue(t, layout, policies, row, fid, clock_s)
+        ):
+            row = find(t, key_stride, fid, mix64(fid))
+            if row >= 0 and is_overdue(t, layout, policies, row, fid, clock_s):
                 row = np.int64(-1)
-                store(rows, listed_at + missing, np.int64(i))
-                missing += 1
             store(rows, i, row)
+            store(recent, _entry_of(fid)[0], _NONE)
+        missing += row < 0
     return missing
 
 
@@ -100,6 +134,7 @@ def begin_run(
     epoch: np.uint32,
     capacity_rows: Int,
     removed: U64,
+    recent: U64,
     mixed: U64,
     found: I64,
     rows: I64,
@@ -114,17 +149,26 @@ def begin_run(
         last += 1
     if ends.shape[0]:
         last = load(ends, last - 1)
-    missing = _look_up(t, layout, policies, fids[begin : load(offsets, last)], mixed, found, rows)
+    own = fids[begin : load(offsets, last)]
+    missing = _look_up(t, layout, policies, own, recent, mixed, found, rows)
     if t.counters[LIVE] + missing > capacity_rows:
         return last, False
-    example = first
-    for at in range(rows.shape[0] // 2, rows.shape[0] // 2 + missing):
-        i = load(rows, at)
-        while load(offsets, example + 1) <= begin + i:
-            example += 1
-        fid, own_salt = load(fids, begin + i), salt + np.uint64(example)
-        row = _own_row(t, layout, policies, fid, now_s, own_salt, epoch, capacity_rows, removed)
-        store(rows, i, row)
+    if missing:
+        make_rows(
+            t,
+            layout,
+            policies,
+            fids,
+            offsets[first : last + 1],
+            now_s,
+            salt + np.uint64(first),
+            epoch,
+            capacity_rows,
+            removed,
+            rows,
+            t.words[:0],
+        )
+        thin_out(t, layout.stride // 2, missing)
     return last, True
 
 
@@ -147,6 +191,7 @@ def make_rows(
     layout: RowLayout,
     policies: SlotPolicies,
     fids: U64,
+    offsets: I64,
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
@@ -155,23 +200,41 @@ def make_rows(
     rows: I64,
     weights: F32,
 ) -> bool:
-    """Create one example's missing rows, evicting other rows if needed, and return whether any were evicted.
+    """Create the missing rows of consecutive examples, and return whether other rows were evicted for them.
 
-    fids, rows, salt: The values for this example. weights: Receives each row's first weight, or 0 if missing.
+    offsets: The bounds of these examples. salt: That of the first. rows: Their rows, or -1 if not admitted.
+    weights: Receives each row's first weight, or 0 if missing. Pass an empty array if `rows` is up to date and
+        all new rows fit. Otherwise pass only one example.
     """
-    key_stride = layout.stride // 2
-    evicted = t.counters[EVICTED]
-    for i in range(fids.shape[0]):
-        fid, row = load(fids, i), load(rows, i)
+    key_stride, begin = layout.stride // 2, load(offsets, 0)
+    own = fids[begin : load(offsets, offsets.shape[0] - 1)]
+    evicted, may_evict = t.counters[EVICTED], weights.shape[0] > 0
+    example = np.int64(0)
+    for i in range(own.shape[0]):
+        row = load(rows, i)
+        if row >= 0 and not may_evict:
+            continue
+        fid = load(own, i)
         if row < 0 or load(t.keys, row * key_stride) != fid:
-            row = _own_row(t, layout, policies, fid, now_s, salt, epoch, capacity_rows, removed)
+            while load(offsets, example + 1) <= begin + i:
+                example += 1
+            bits, drawn = mix64(fid), salt + np.uint64(example)
+            row = living_row(t, layout, policies, fid, bits, removed)
+            if row < 0:
+                row = admitted_row(
+                    t, layout, policies, fid, bits, 1, now_s, drawn, capacity_rows, removed
+                )
+                if row >= 0:
+                    # Mark the new row dirty so that replicas get it even if it is never updated.
+                    touch(t, layout, row, epoch)
             store(rows, i, row)
-        at = row * layout.stride + layout.weights_at
-        store(weights, i, load(t.words, at) if row >= 0 else np.float32(0))
+        if may_evict:
+            at = row * layout.stride + layout.weights_at
+            store(weights, i, load(t.words, at) if row >= 0 else np.float32(0))
     if t.counters[EVICTED] == evicted:
         return False
     # A later fid of the same example may have evicted the row of an earlier fid.
-    for i in range(fids.shape[0]):
-        fid = load(fids, i)
+    for i in range(own.shape[0]):
+        fid = load(own, i)
         store(rows, i, find(t, key_stride, fid, mix64(fid)))
     return True

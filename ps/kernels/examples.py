@@ -55,27 +55,32 @@ _GAIN_MEMORY = np.float32(1e-3)
 
 @inlined
 def _read_rows(
-    t: TableArrays,
-    layout: RowLayout,
-    policies: SlotPolicies,
-    fids: U64,
-    values: F32,
-    rows: I64,
-    field_of: I64,
-    gains: F32,
-    columns: F32,
+    t: TableArrays, layout: RowLayout, rows: I64, field_of: I64, gains: F32, columns: F32
 ) -> None:
-    """Copy one example's weights to the scratch array `columns`. Empty `values` mean that all are 1."""
+    """Copy one example's weights, filter state and gains to the scratch array `columns`."""
     height = columns.shape[0] // COLUMNS
+    for column in range(_TRACE + 1):
+        store_lanes(columns, column * height + rows.shape[0] // LANES * LANES, lanes_of(_ZERO))
     for i in range(rows.shape[0]):
         row = load(rows, i)
-        at = max(row, 0) * layout.stride
-        known = _ONE if row >= 0 else _ZERO
-        store(columns, _WEIGHT * height + i, known * load(t.words, at + layout.weights_at))
-        store(columns, _VARIANCE * height + i, known * load(t.words, at + layout.state_at))
-        store(columns, _TRACE * height + i, known * load(t.words, at + layout.state_at + 1))
-        store(columns, _VALUE * height + i, load(values, i) if values.shape[0] else _ONE)
+        weight = variance = trace = _ZERO
+        if row >= 0:
+            at = row * layout.stride
+            weight = load(t.words, at + layout.weights_at)
+            variance = load(t.words, at + layout.state_at)
+            trace = load(t.words, at + layout.state_at + 1)
+        store(columns, _WEIGHT * height + i, weight)
+        store(columns, _VARIANCE * height + i, variance)
+        store(columns, _TRACE * height + i, trace)
         store(columns, _GAIN * height + i, load(gains, 2 * load(field_of, i)) + _ONE)
+
+
+@inlined
+def _read_settings(policies: SlotPolicies, fids: U64, values: F32, columns: F32) -> None:
+    """Copy one example's values and initial variances to `columns`. Empty `values` mean that all are 1."""
+    height = columns.shape[0] // COLUMNS
+    for i in range(fids.shape[0]):
+        store(columns, _VALUE * height + i, load(values, i) if values.shape[0] else _ONE)
         slot = policy_of(policies, load(fids, i)) * HYPER_WIDTH
         store(columns, _FIRST * height + i, load(policies.hyper, slot + KALMAN_WEIGHT))
 
@@ -163,6 +168,7 @@ def learn_examples(
     epoch: np.uint32,
     capacity_rows: Int,
     removed: U64,
+    recent: U64,
     mixed: U64,
     found: I64,
     rows: I64,
@@ -182,8 +188,8 @@ def learn_examples(
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
     base_rate: The count and mean of the labels so far, or empty.
     gains: float32[2 * fields], each step-size multiplier minus 1 and the mean square that scales its updates.
-    Scratch: rows (ps.kernels.example_rows); field_of, int64[longest example]; columns, float32[COLUMNS *
-        (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
+    Scratch: recent, mixed and rows (ps.kernels.example_rows); field_of, int64[longest example]; columns,
+        float32[COLUMNS * (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
     `removed` needs space for 2 * m more IDs. An ID repeated within a field is read twice but updated once.
     """
     n = labels.shape[0]
@@ -195,6 +201,12 @@ def learn_examples(
     distances, slopes = by_field[:fields], by_field[fields:]
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
+    # Most jobs have the same values and initial variances in every example, so fill in those columns once.
+    first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), values.shape[0] == 0
+    for at in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
+        is_uniform &= load(policies.hyper, at) == first
+    for i in range(_VALUE * height, COLUMNS * height):
+        store(columns, i, first if i >= _FIRST * height else _ONE)
     run_end: Int = np.int64(0)
     run_begin, are_made = np.int64(0), True
     for step in range(steps.shape[0] or n):
@@ -218,6 +230,7 @@ def learn_examples(
                 epoch,
                 capacity_rows,
                 removed,
+                recent,
                 mixed,
                 found,
                 rows,
@@ -230,7 +243,8 @@ def learn_examples(
                 t,
                 layout,
                 policies,
-                own_fids,
+                fids,
+                offsets[example : example + 2],
                 now_s,
                 salt + np.uint64(example),
                 epoch,
@@ -243,9 +257,9 @@ def learn_examples(
             at = example * fields + f
             for i in range(load(field_offsets, at), load(field_offsets, at + 1)):
                 store(field_of, i - begin, np.int64(f))
-        for column in range(COLUMNS):
-            store_lanes(columns, column * height + length // LANES * LANES, lanes_of(_ZERO))
-        _read_rows(t, layout, policies, own_fids, values[begin:end], own, field_of, gains, columns)
+        _read_rows(t, layout, own, field_of, gains, columns)
+        if not is_uniform:
+            _read_settings(policies, own_fids, values[begin:end], columns)
         own_values = columns[_VALUE * height :]
 
         # Compute the prediction and its uncertainty.

@@ -56,9 +56,14 @@ _TAG_MASK = np.uint64(0xFFFF)
 # The load at which the index grows, in 1/256 entries per line: about 86 % of the 10 positions.
 _SPLIT_LOAD_256 = 2202
 BYTES_PER_ROW = 64 * 256 / _SPLIT_LOAD_256
+# thin_out() grows an index to this many entries per line, but not beyond 64 MiB.
+_SPARSE_LOAD = 4
+_SPARSE_LINES = 1 << 20
 _MAX_KICKS = 512
 # The prefetch distance for the keys of a full line. Usually one of the first few can move.
 _KEYS_AHEAD = 2
+# The prefetch distance for the keys of the lines to split.
+_SPLITS_AHEAD = 3
 FIRST_LINES = 16
 # The extra lines that failed inserts may add beyond what the load requires.
 _FORCED_LINES = 64
@@ -279,9 +284,9 @@ def _split_one_line(
         t.counters[LOW_MASK] = 2 * t.counters[LOW_MASK] + 1
     source = new - (t.counters[LOW_MASK] + 1)
     t.counters[N_LINES] = new + 1
-    # Prefetch the keys of the next line to split. An empty position prefetches an arbitrary row.
+    # An empty position prefetches an arbitrary row.
     for place in range(PLACES):
-        prefetch_line(t.keys, row_at(t, source + 1, place) * key_stride)
+        prefetch_line(t.keys, row_at(t, source + _SPLITS_AHEAD, place) * key_stride)
     free = np.int64(0)
     for place in range(PLACES):
         tag = load(t.tags, source * TAGS_PER_LINE + place)
@@ -293,6 +298,18 @@ def _split_one_line(
                 _put(t, new, free, tag, row)
                 store(t.tags, source * TAGS_PER_LINE + place, _EMPTY)
                 free += 1
+
+
+@inlined
+def thin_out(t: HasRows, key_stride: Int, most_lines: Int) -> None:
+    """Grow a small index by up to `most_lines` more than its load requires.
+
+    In a sparse index, few keys need their second line or displace other keys (ADR 0102).
+    """
+    reserved = t.counters[STASH_AT] // ROWS_PER_LINE
+    wanted = min(t.counters[LIVE] // _SPARSE_LOAD, _SPARSE_LINES, reserved)
+    for _ in range(min(wanted - t.counters[N_LINES], most_lines)):
+        _split_one_line(t, key_stride)
 
 
 @inlined

@@ -100,6 +100,7 @@ def learn_logistic(
     epoch: np.uint32,
     capacity_rows: Int,
     removed: U64,
+    recent: U64,
     mixed: U64,
     found: I64,
     rows: I64,
@@ -116,7 +117,7 @@ def learn_logistic(
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
     distinct: True if no example repeats an ID, all values are 1 and all features share one FTRL-Proximal
         optimizer. This enables a faster path with identical results.
-    Scratch: rows (ps.kernels.example_rows); columns, float32[COLUMNS * (longest + LANES)].
+    Scratch: recent, mixed and rows (ps.kernels.example_rows); columns, float32[COLUMNS * (longest + LANES)].
     `removed` needs space for 2 * m more IDs.
     """
     n = labels.shape[0]
@@ -145,6 +146,7 @@ def learn_logistic(
                 epoch,
                 capacity_rows,
                 removed,
+                recent,
                 mixed,
                 found,
                 rows,
@@ -157,7 +159,8 @@ def learn_logistic(
             t,
             layout,
             policies,
-            fids[begin:end],
+            fids,
+            offsets[example : example + 2],
             now_s,
             salt + np.uint64(example),
             epoch,

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.ps.kernels import logistic
-from trilith.ps.kernels.example_rows import room_for_rows
+from trilith.ps.kernels import logistic, lookup
+from trilith.ps.kernels.example_rows import RECENT, room_for_rows
 from trilith.ps.kernels.examples import COLUMNS, learn_examples
 from trilith.ps.kernels.lanes import LANES
-from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.arrays import as_fids, for_kernel
 from trilith.ps.table.slate_steps import slate_steps
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, I64, U64
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import TableRows
@@ -68,7 +68,6 @@ def filtered_arguments(
     longest = _longest(examples)
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
-    mixed, found = scratch()
     arguments = [
         rows.arrays,
         rows.layout,
@@ -97,9 +96,7 @@ def filtered_arguments(
         rows.epoch,
         rows.capacity_rows,
         rows.room_for_removals(rows.most_removals(fids.size)),
-        mixed,
-        found,
-        np.empty(room_for_rows(longest, order.longest), dtype=np.int64),
+        *_for_lookups(rows, room_for_rows(longest, order.longest)),
         np.empty(longest, dtype=np.int64),
         np.empty(COLUMNS * (longest + LANES), dtype=np.float32),
         np.empty((2 + fields) * dim, dtype=np.float32),
@@ -127,7 +124,6 @@ def learn_stepwise(
     longest = _longest(examples)
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
-    mixed, found = scratch()
     logistic.learn_logistic(
         rows.arrays,
         rows.layout,
@@ -151,14 +147,20 @@ def learn_stepwise(
         rows.epoch,
         rows.capacity_rows,
         rows.room_for_removals(rows.most_removals(fids.size)),
-        mixed,
-        found,
-        np.empty(room_for_rows(longest, order.longest), dtype=np.int64),
+        *_for_lookups(rows, room_for_rows(longest, order.longest)),
         np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
         side_by_side,
         probabilities,
     )
     return probabilities[order.scored]
+
+
+def _for_lookups(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
+    """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
+    if rows.recent is None:
+        rows.recent = np.zeros(RECENT, dtype=np.uint64)
+    mixed = np.empty(lookup.RING + room, dtype=np.uint64)
+    return rows.recent, mixed, np.empty(lookup.FOUND, np.int64), np.empty(room, np.int64)
 
 
 def _longest(examples: ExamplePush) -> int:

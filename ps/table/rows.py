@@ -51,6 +51,7 @@ class TableRows:
     arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
     reading: A stable view of the arrays for lookups. epoch: The number of the model version in progress.
     removed: The feature IDs removed since the last model version, followed by spare capacity.
+    recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     """
 
     __slots__ = (
@@ -60,6 +61,7 @@ class TableRows:
         "layout",
         "policies",
         "reading",
+        "recent",
         "removed",
         "spec",
         "with_state",
@@ -77,6 +79,7 @@ class TableRows:
         self.reading = for_reading(self.arrays)
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         self.epoch = np.uint32(1)
+        self.recent: U64 | None = None
 
     def __len__(self) -> int:
         return int(self.arrays.counters[index.LIVE])

@@ -150,14 +150,21 @@ class EventTimeWindows:
         """Add examples in stream order, and return the windows that closed. See ScoreSums.add for the arrays."""
         if not len(logits):
             return []
+        first, latest = int(event_ts_us.min()) // self.window_us, int(event_ts_us.max())
+        clock = latest if self.event_ts_us is None else max(latest, self.event_ts_us)
+        if first == latest // self.window_us >= (clock - self.lateness_us) // self.window_us:
+            # The usual case: one open window gets all examples. It keeps the arrays, so it gets copies.
+            self._window(first).add(
+                logits.copy(), labels.copy(), None if weights is None else weights.copy()
+            )
+            return self._advance(clock)
         numbers, late = self.numbers_of(event_ts_us)
         self.late += int(late.sum())
         for number in np.unique(numbers[~late]):
             chosen = (numbers == number) & ~late
             own = None if weights is None else weights[chosen]
             self._window(int(number)).add(logits[chosen], labels[chosen], own)
-        latest = int(event_ts_us.max())
-        return self._advance(latest if self.event_ts_us is None else max(latest, self.event_ts_us))
+        return self._advance(clock)
 
     def numbers_of(self, event_ts_us: I64) -> tuple[I64, Bool]:
         """Return each new example's time window number, and a mask of the examples that arrived late."""
