@@ -42,9 +42,19 @@ def free_memory_share(root: Path = _ROOT) -> float:
 
     The tightest limit applies. The page cache counts as free.
     """
+    return max(0.0, min((free / limit for free, limit in _memory_limits(root)), default=1.0))
+
+
+def free_memory_bytes(root: Path = _ROOT) -> int:
+    """Return how much more memory this process and its children may use, or 0 if it is unknown."""
+    return max(0, min((free for free, _ in _memory_limits(root)), default=0))
+
+
+def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield the free and the total bytes of the machine, and of each cgroup that limits this process."""
     machine = _metrics(root / "proc/meminfo")
-    total = machine.get("MemTotal:", 0)
-    shares = [machine.get("MemAvailable:", total) / total] if total else [1.0]
+    if total := machine.get("MemTotal:", 0):
+        yield machine.get("MemAvailable:", total) << 10, total << 10
     for group in _groups(root, "memory"):
         limit = _words(group / "memory.max") or _words(group / "memory.limit_in_bytes")
         used = _words(group / "memory.current") or _words(group / "memory.usage_in_bytes")
@@ -53,8 +63,7 @@ def free_memory_share(root: Path = _ROOT) -> float:
             continue
         of_group = _metrics(group / "memory.stat")
         cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
-        shares.append(1 - (int(used[0]) - cached) / int(limit[0]))
-    return max(0.0, min(shares))
+        yield int(limit[0]) - int(used[0]) + cached, int(limit[0])
 
 
 def thread_names(root: Path = _ROOT) -> dict[int, str]:

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from rich.console import Console, Group
 from rich.constrain import Constrain
-from rich.live import Live
-from rich.logging import RichHandler
 from rich.panel import Panel
 from rich.spinner import Spinner
 from rich.table import Table
@@ -20,7 +18,7 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.base.clock import SystemClock
-from trilith.base.jit.compilation import on_compile
+from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
@@ -29,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from rich.console import RenderableType
+    from rich.live import Live
 
     from trilith.base.clock import Clock
     from trilith.cluster.progress import RunProgress
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
 _LINE_EVERY_S = 5.0
 # The width of a small terminal, minus room for the echoed ^C, which would otherwise wrap and move the panel.
 _PANEL_COLUMNS = 80 - len("^C")
+_BAR_COLUMNS = 16
 _TRAINING = "training"
 _OF_LABELS = (
     *("auc", "log_loss", "normalized_entropy", "calibration"),
@@ -71,12 +71,20 @@ def reporting(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
 
     def compiling(kernel: str) -> None:
         nonlocal due_s
-        if clock.monotonic_s() >= due_s:
+        if isinstance(reporter, PanelReporter) or clock.monotonic_s() >= due_s:
             due_s = clock.monotonic_s() + _LINE_EVERY_S
-            reporter.step(f"compiling kernel {kernel} (the first run takes about a minute)")
+            reporter.step(f"{_task_bar()}compiling kernel {kernel} (first run only)")
 
     with _reporter(name, plain=plain, quiet=quiet) as reporter, on_compile(compiling):
         yield reporter
+
+
+def _task_bar() -> str:
+    """Return a progress bar for the warm-up's tasks, or an empty string outside a warm-up."""
+    if (progress := task_progress()) is None:
+        return ""
+    done, total = progress
+    return f"{'█' * (_BAR_COLUMNS * done // total):░<{_BAR_COLUMNS}} {done}/{total}  "
 
 
 @contextmanager
@@ -90,6 +98,9 @@ def _reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
         configure_logging()
         yield QuietReporter(screen) if quiet else LineReporter(screen)
         return
+    from rich.live import Live
+    from rich.logging import RichHandler
+
     handler = RichHandler(console=screen, show_path=False)
     logging.basicConfig(level=logging.WARNING, format="%(message)s", handlers=[handler])
     with Live(console=screen, refresh_per_second=8, transient=True) as live:

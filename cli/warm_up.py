@@ -17,11 +17,8 @@ from trilith.cli.run_setup import exit_if_compiling, unless_stopped
 
 if TYPE_CHECKING:
     from trilith.base.jit.kernel_folder import WritableKernelFolder
-    from trilith.cli.reporter import Reporter
 
 _NAME = "warm-up"
-# Most kernels compile in under a second, so one log line per kernel would be too many.
-_STEP_EVERY_S = 2.0
 
 
 def warm_up(
@@ -85,7 +82,8 @@ def warm_up(
         ExitStack() as stack,
     ):
         folder = None if out is None else _filling(out, stack, native=native)
-        unless_stopped(lambda: _compile(job_file, folder, reporter), signals.stop)
+        reporter.step("checking the kernels")
+        unless_stopped(lambda: _compile(job_file, folder), signals.stop)
         _report(folder, clock.monotonic_s() - began_s, as_json=as_json)
 
 
@@ -112,24 +110,11 @@ def _filling(out: Path, stack: ExitStack, *, native: bool) -> WritableKernelFold
     return folder
 
 
-def _compile(
-    job_file: Path | None, folder: WritableKernelFolder | None, reporter: Reporter
-) -> None:
-    from trilith.base.clock import SystemClock
+def _compile(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
     from trilith.job.ahead.compiling import compile_ahead
     from trilith.job.ahead.standalone_plan import standalone_plan_of
 
-    clock, due_s = SystemClock(), 0.0
-
-    def step(message: str) -> None:
-        nonlocal due_s
-        if folder is not None:
-            folder.save()
-        if clock.monotonic_s() >= due_s:
-            due_s = clock.monotonic_s() + _STEP_EVERY_S
-            reporter.step(message)
-
-    compile_ahead(None if job_file is None else standalone_plan_of(job_file), step)
+    compile_ahead(None if job_file is None else standalone_plan_of(job_file))
     if folder is not None:
         folder.save()
 

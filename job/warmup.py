@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -10,10 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.clock import ManualClock
+from trilith.base.jit.parallel import run_compiling
 from trilith.ingest.errors import SourceError
-from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.records import AFTER_ALL
-from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn
@@ -23,47 +22,34 @@ from trilith.model.lookup import LookupBuilder
 from trilith.model.models.recommender import Recommending
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
-from trilith.ps.block.block import Cursor
-from trilith.ps.block.merge import merge_blocks
 from trilith.ps.client import RoutingClient
 from trilith.ps.optimizers.stacking import warm_up_stacking
+from trilith.ps.server.warmup import synthetic_fids
 from trilith.ps.shard import Shard
 from trilith.ps.state.tables import keep_embeddings
-from trilith.ps.store.block_file import write_block
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.description import describe
-from trilith.ps.store.manifest import Manifest, ShardChain
-from trilith.ps.store.opening import open_location
-from trilith.ps.store.restore import restore_shards
 from trilith.ps.stream import Span
-from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.row_store import TableStore
-from trilith.serving.replica.served_blocks import replica_of
-from trilith.serving.server.handlers import ModelHandlers
-from trilith.serving.server.metrics import ServingMetrics
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.recommender_learner import RecommenderLearner
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import CountedExamples, Prepared
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureLayout
-    from trilith.ps.block.block import Block
     from trilith.ps.shard_spec import ShardSpec
+    from trilith.worker.learners import Learner
     from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.learners import Learner
 
 # A process's role. A single-process job has the role "everything", or "training" if it does not serve.
 ProcessRole = Literal["everything", "training", "shard", "worker", "replica"]
 
+_ALONE = ("everything", "training")
 _ROWS = 8
 _MEMORY_BYTES = 1 << 20
 
@@ -71,17 +57,48 @@ _MEMORY_BYTES = 1 << 20
 def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
     """Compile the numba kernels that a process in the role `duty` needs, or load them from the cache.
 
-    This takes up to a minute on a machine's first run, later a second.
+    This takes up to half a minute on a machine's first run. A job that runs in one process compiles on all
+    cores. The processes of a cluster already share the work among them.
+    """
+    run_compiling(warm_up_tasks(plan, duty), processes=None if duty in _ALONE else 1)
+
+
+def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
+    """Return independent tasks that call the kernels which a role needs, the slowest to compile first.
+
+    A task imports the modules that only it needs, so that a job does not load the parts that it leaves out.
     """
     plan = _without_encoders(plan)
-    is_alone = duty in ("everything", "training")
     specs = [replace(spec, model="warm-up") for spec in plan.shards]
+    serves = duty in ("everything", "replica")
+    holds_shards, reads = duty in (*_ALONE, "shard"), duty in (*_ALONE, "worker")
+    ranks_all_items = duty == "training" and plan.serve.recommend is not None
+    tasks: list[tuple[bool, Callable[[], object]]] = [
+        (duty != "replica", partial(_warm_up_training, plan, specs, duty)),
+        (serves, partial(_warm_up_predictions, plan, specs)),
+        (holds_shards and plan.store is not None, partial(_warm_up_store, specs[0])),
+        (reads, partial(_extract_first_rows, plan)),
+        (serves or ranks_all_items, partial(_warm_up_replica_tables, specs[0])),
+        (
+            reads and bool(plan.train.metrics.impressions),
+            partial(_warm_up_metrics, plan.train.metrics),
+        ),
+        (duty in _ALONE and plan.open_join is not None, _warm_up_joiner),
+    ]
+    return [task for is_needed, task in tasks if is_needed]
+
+
+def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole) -> None:
+    """Train temporary shards on a few synthetic examples, and publish their rows."""
+    is_alone = duty in _ALONE
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
     client, stages = RoutingClient(shards), Stages(ManualClock())
     features, heads = plan.examples.features, 0
     learner: Learner
     if isinstance(model := plan.make_model(), Recommending):
+        from trilith.worker.recommender_learner import RecommenderLearner
+
         recommender = RecommenderLearner(model, client, 0, stages, plan.train.metrics.ndcg_at)
         learner = recommender.planning(recommender)
     elif plan.train.grain == "example" or (plan.train.grain == "auto" and has_local_shard(client)):
@@ -102,18 +119,10 @@ def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
         frozen.begin(shards)
         frozen.freeze()
         frozen.predict(select(_synthetic(layout, 0), np.arange(1)))
-    if duty != "worker":
-        _warm_up_sync(shards, replicas=duty != "shard")
-    if plan.store is not None and (is_alone or duty == "shard"):
-        blocks = [shard.seal(sealed_us=0) for shard in shards]
-        _warm_up_store(specs[0], [blocks[0], shards[0].seal(sealed_us=0)])
-    if is_alone or duty == "worker":
-        _extract_first_rows(plan)
-        _warm_up_metrics(plan.train.metrics)
-    if plan.open_join is not None and is_alone:
-        _warm_up_joiner()
-    if duty in ("everything", "replica"):
-        _warm_up_predictions(plan, specs)
+    for shard in shards if duty != "worker" else ():
+        shard.export(sealed_us=0)
+        shard.expire(now_s=0, budget_rows=1)
+        shard.seal(sealed_us=0)
 
 
 def _without_encoders(plan: Plan) -> Plan:
@@ -131,12 +140,11 @@ def _without_encoders(plan: Plan) -> Plan:
 
 
 def _warm_up_metrics(spec: MetricsSpec) -> None:
-    if spec.impressions:
-        one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
-        half = np.full(2, 0.5, np.float32)
-        clicked, ids = np.array([0, 1], np.float32), np.zeros(2, np.uint64)
-        one.update(half, clicked, np.zeros(2, np.int64), records=np.zeros(2, np.int64), shown=ids)
-        ProgressiveMetrics(one.spec).merge(one)
+    one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
+    half = np.full(2, 0.5, np.float32)
+    clicked, ids = np.array([0, 1], np.float32), np.zeros(2, np.uint64)
+    one.update(half, clicked, np.zeros(2, np.int64), records=np.zeros(2, np.int64), shown=ids)
+    ProgressiveMetrics(one.spec).merge(one)
 
 
 def warm_up_reading(plan: Plan) -> None:
@@ -146,21 +154,25 @@ def warm_up_reading(plan: Plan) -> None:
     _extract_first_rows(plan)
 
 
-def _warm_up_sync(shards: Sequence[Shard], *, replicas: bool) -> None:
-    for shard in shards:
-        base = shard.export(sealed_us=0)
-        for spec in shard.spec.tables if replicas else ():
-            rows = base.tables[spec.name]
-            replica = TableStore(spec, seed=0)
-            replica.upsert(rows.fids, rows.weights, rows.last_seen_s)
-            replica.set_clock(0)
-            replica.read(rows.fids)
-            replica.remove(rows.fids)
-        shard.expire(now_s=0, budget_rows=1)
+def _warm_up_replica_tables(shard: ShardSpec) -> None:
+    """Compile the kernels that add, read and remove a replica's rows."""
+    from trilith.serving.replica.row_store import TableStore
+
+    for spec in shard.tables:
+        replica, fids = TableStore(spec, seed=0), synthetic_fids(spec)[:1]
+        replica.upsert(fids, np.zeros((1, spec.width), np.float32), np.zeros(1, np.uint32))
+        replica.set_clock(0)
+        replica.read(fids)
+        replica.remove(fids)
 
 
 def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
     """Compile the prediction kernels by predicting from an empty, temporary replica."""
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.served_blocks import replica_of
+    from trilith.serving.server.handlers import ModelHandlers
+    from trilith.serving.server.metrics import ServingMetrics
+
     clock, config = ManualClock(0), plan.serve
     replica = replica_of(specs, clock, make_model=plan.make_model)
     for spec in specs:
@@ -172,6 +184,10 @@ def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
 
 def _warm_up_joiner() -> None:
     """Compile the joiner's kernels by joining one synthetic impression with a click."""
+    from trilith.ingest.joiner.joiner import Joiner
+    from trilith.ingest.joiner.records import AFTER_ALL
+    from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, JoinSpec, LabelSpec
+
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", window_us=1),)))
     shown: dict[str, Any] = {REQUEST: ["warm-up"], ITEM: ["1"], TIME: [0]}
     impressions = pa.RecordBatch.from_pydict(shown)
@@ -237,8 +253,23 @@ def _synthetic(layout: FeatureLayout, step: int, heads: int = 0) -> Batch:
     )
 
 
-def _warm_up_store(spec: ShardSpec, blocks: Sequence[Block]) -> None:
+def _warm_up_store(spec: ShardSpec) -> None:
     """Compile the checkpoint kernels by saving, merging, compacting and restoring a synthetic shard."""
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.block.merge import merge_blocks
+    from trilith.ps.store.block_file import write_block
+    from trilith.ps.store.compaction import compact
+    from trilith.ps.store.description import describe
+    from trilith.ps.store.manifest import Manifest, ShardChain
+    from trilith.ps.store.opening import open_location
+    from trilith.ps.store.restore import restore_shards
+
+    shard = Shard(spec)
+    for table in spec.tables:
+        weights, state = (np.zeros((1, n), np.float32) for n in (table.width, table.state_width))
+        fids, seen_s = synthetic_fids(table)[:1], np.zeros(1, np.uint32)
+        shard.table(table.name).upsert(fids, weights, state, seen_s)
+    blocks = [shard.seal(sealed_us=0), shard.seal(sealed_us=0)]
     merge_blocks(blocks)
     with TemporaryDirectory(prefix="trilith-") as folder:
         location = open_location(folder)

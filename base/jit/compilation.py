@@ -16,6 +16,23 @@ if TYPE_CHECKING:
 _in_progress: list[str] = []
 _subscribers: list[Callable[[str], object]] = []
 _resumers: set[WeakMethod[Callable[[], None]]] = set()
+_counts: dict[int, tuple[list[None], int]] = {}
+
+
+@contextmanager
+def counting_tasks(total: int) -> Iterator[Callable[[], None]]:
+    """Report the progress of `total` tasks through `task_progress`. Yield a function that counts one as done."""
+    done: list[None] = []
+    _counts[id(done)] = done, total
+    try:
+        yield lambda: done.append(None)
+    finally:
+        del _counts[id(done)]
+
+
+def task_progress() -> tuple[int, int] | None:
+    """Return the finished and total tasks of the warm-up in progress, or None if there is none."""
+    return next(((len(done), total) for done, total in _counts.copy().values()), None)
 
 
 def is_compiling() -> bool:
@@ -36,7 +53,7 @@ def on_compile(subscriber: Callable[[str], object]) -> Iterator[None]:
 @contextmanager
 def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
     """Call `show` with a message for the user when the first compilation starts, and never again."""
-    unshown = ["compiling kernels, which takes up to a minute the first time"]
+    unshown = ["compiling kernels, which takes up to half a minute the first time"]
     with on_compile(lambda _: unshown and show(unshown.pop())):
         yield
 

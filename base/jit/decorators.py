@@ -22,12 +22,10 @@ import numba
 from trilith.base import PACKAGE_ROOT
 from trilith.base.jit.compilation import listen_to_numba
 from trilith.base.jit.compile_lock import compile_under_lock
-from trilith.base.jit.kernel_folder import (
-    KernelFolder,
-    WritableKernelFolder,
-    folder_in_use,
-    is_named,
-)
+from trilith.base.jit.helpers import Helper
+from trilith.base.jit.kernel_folder import KernelFolder, WritableKernelFolder, folder_in_use
+from trilith.base.jit.loading import load_compiled
+from trilith.base.jit.parallel import delegate_misses, report_miss
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +37,8 @@ CALLS: dict[object, list[dict[str, str]]] = {}
 
 _Fn = TypeVar("_Fn", bound=Callable[..., Any])
 # _nrt=False (missing from numba's annotations) disables reference counting, so allocations fail to compile.
-_njit: Any = partial(numba.njit, nogil=True, error_model="numpy", _nrt=False)
+_OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
+_njit: Any = partial(numba.njit, **_OPTIONS)
 _core: Any = numba.core
 
 listen_to_numba()
@@ -89,6 +88,7 @@ def _enable_cache(dispatcher: Any, fn: Callable[..., Any]) -> None:
     # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
     dispatcher._cache._guard_against_spurious_io_errors = _without_cache  # noqa: SLF001
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)  # noqa: SLF001
+    dispatcher._cache._impl.rebuild = load_compiled  # noqa: SLF001
     _tie_cache_to_folders(dispatcher, fn)
     compile_under_lock(dispatcher)
 
@@ -158,7 +158,8 @@ def _warn_about_other_numba(why: str) -> None:
 class _FolderFirst:
     """A cache that tries precompiled kernels (base.jit.kernel_folder) before numba's regular cache.
 
-    The regular cache is opened only on a miss, so a process that finds all its kernels writes nothing.
+    The regular cache is opened only on a miss, so a process that finds all its kernels writes nothing, and
+    importing a kernel touches no file.
     Precompiled code runs unchanged alongside code compiled for this CPU. numba calls this under its compiler
     lock.
     """
@@ -167,6 +168,7 @@ class _FolderFirst:
         self._dispatcher, self._fn, self._name = dispatcher, fn, name
         self._usual = dispatcher._cache  # noqa: SLF001  until it is opened, one that holds nothing
         self._is_open = False
+        _folder_digest(Path(inspect.getfile(fn)).parent)  # now, in case the sources change later
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._usual, name)
@@ -177,7 +179,7 @@ class _FolderFirst:
         if folder is not None and code is not None:
             try:
                 parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
-                return _core.compiler.CompileResult._rebuild(target, *parts)  # noqa: SLF001
+                return load_compiled(target, parts)
             except (AttributeError, ImportError, TypeError) as error:
                 folder.missed(
                     self._name, types, f"cannot be loaded by this numba version ({error})"
@@ -185,7 +187,10 @@ class _FolderFirst:
         if not self._is_open:
             self._is_open = True
             self._open_usual(folder)
-        return self._usual.load_overload(signature, target)
+        found = self._usual.load_overload(signature, target)
+        if found is None and isinstance(self._usual, _core.caching.FunctionCache):
+            report_miss()
+        return found
 
     def _open_usual(self, folder: KernelFolder | None) -> None:
         dispatcher = self._dispatcher
@@ -231,8 +236,9 @@ def _cached(compiled: Callable[[_Fn], Any], fn: _Fn) -> _Fn:
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
     try:
-        if is_ours and is_named():
+        if is_ours:
             dispatcher._cache = _FolderFirst(dispatcher, fn, name)  # noqa: SLF001
+            delegate_misses(dispatcher, name)
         else:
             _enable_cache(dispatcher, fn)
     except AttributeError as error:
@@ -268,11 +274,9 @@ def brief_kernel(fn: _Fn) -> _Fn:
 
 def inlined(fn: _Fn) -> _Fn:
     """Compile a helper that only other kernels call. LLVM inlines it, and it is not cached separately."""
-    dispatcher = _njit(forceinline=True)(fn)
-    return cast("_Fn", dispatcher)
+    return cast("_Fn", Helper(fn, {**_OPTIONS, "forceinline": True}))
 
 
 def out_of_line(fn: _Fn) -> _Fn:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
-    dispatcher = _njit()(fn)
-    return cast("_Fn", dispatcher)
+    return cast("_Fn", Helper(fn, _OPTIONS))

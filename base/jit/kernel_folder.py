@@ -168,11 +168,6 @@ def fill(folder: WritableKernelFolder) -> None:
     _filling[:] = [folder]
 
 
-def is_named() -> bool:
-    """Return whether a kernel folder is configured for this process."""
-    return bool(_filling or os.environ.get(VARIABLE))
-
-
 @cache
 def folder_in_use() -> KernelFolder | None:
     """Return this process's kernel folder, or None if there is none or it is unusable (which is logged)."""
@@ -202,7 +197,8 @@ def _made_with() -> dict[str, str]:
 
     sources = [
         *sorted(PACKAGE_ROOT.glob("*/kernels/*.py")),
-        Path(__file__).with_name("decorators.py"),
+        *sorted(PACKAGE_ROOT.glob("*/*/kernels/*.py")),
+        *(Path(__file__).with_name(name) for name in ("decorators.py", "helpers.py")),
     ]
     return {
         "system": f"{sys.platform} {platform.machine()}",

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
+from trilith.base.jit.parallel import run_compiling
 from trilith.base.jit.signatures import all_kernels, signatures_of
-from trilith.job.warmup import warm_up
+from trilith.job.warmup import warm_up_tasks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from trilith.job.plan import Plan
 
-# These kernels compile slowest. warm_up() compiles them if the plan needs them.
+# These kernels compile slowest. The plan's warm-up compiles them if the plan needs them.
 _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 
 
-def compile_ahead(plan: Plan | None, on_step: Callable[[str], None]) -> None:
-    """Compile the numba kernels for one job, or for any job if None. `on_step` gets progress messages."""
-    names = list(kernels := all_kernels())
-    if plan is not None:
-        warm_up(plan)
-        names = [name for name in names if not name.startswith(_BY_PLAN)]
-    for number, name in enumerate(names, start=1):
-        on_step(f"checking kernel {number} of {len(names)}, {name}")
-        for signature in signatures_of(name):
-            kernels[name].compile(signature)
+def compile_ahead(plan: Plan | None) -> None:
+    """Compile the numba kernels for one job, or for any job if None, on all cores."""
+    kernels = all_kernels()
+    tasks = [] if plan is None else warm_up_tasks(plan, "everything")
+    slowest = [name for name in kernels if name.startswith(_BY_PLAN) and plan is None]
+    others = [name for name in kernels if not name.startswith(_BY_PLAN)]
+    run_compiling([*tasks, *(partial(_compile, name, kernels[name]) for name in slowest + others)])
+
+
+def _compile(name: str, kernel: Any) -> None:
+    for signature in signatures_of(name):
+        kernel.compile(signature)

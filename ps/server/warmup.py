@@ -34,7 +34,7 @@ def warm_up(spec: ShardSpec) -> None:
 @lru_cache(maxsize=4)
 def _warm_up(spec: ShardSpec) -> None:
     leader, standby, late = Shard(spec), Shard(spec), Shard(spec)
-    fids = {table.name: _fids(table) for table in spec.tables}
+    fids = {table.name: synthetic_fids(table) for table in spec.tables}
     blocks = []
     for step in range(2):  # the first step creates rows, the second updates them
         leader.push(_synthetic(leader, step, fids))
@@ -48,7 +48,8 @@ def _warm_up(spec: ShardSpec) -> None:
     late.mark_changed(fids, present=standby)
 
 
-def _fids(table: TableSpec) -> U64:
+def synthetic_fids(table: TableSpec) -> U64:
+    """Return a few feature IDs for each of a table's slots."""
     identities = np.arange(_ROWS, dtype=np.uint64)
     slots = [policy.slot for policy in table.slots] or [0]
     return np.concatenate([identities + np.uint64(slot << _SLOT_BITS) for slot in slots])

@@ -1,0 +1,169 @@
+"""Compile on all cores exactly the kernels that some independent tasks call (ADR 0101).
+
+numba compiles one kernel at a time per process. So a task that calls a kernel which is not cached waits for a
+child process to compile it into the cache, and another thread starts on the next task.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from collections import deque
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.jit.compilation import announce, counting_tasks
+from trilith.base.machine import available_cpus, free_memory_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+logger = logging.getLogger(__name__)
+
+# The peak memory of a process that compiles the largest kernel, with a margin.
+_COMPILER_BYTES = 600 << 20
+
+# `compiler` is the _Compiler of the current thread while it runs tasks.
+_thread = threading.local()
+
+
+def run_compiling(tasks: Sequence[Callable[[], object]], *, processes: int | None = None) -> None:
+    """Run the tasks, and compile the kernels that they call in child processes. Raises a task's first error.
+
+    If all kernels are cached, the tasks run in order in this thread, and no process starts. Otherwise they
+    may run concurrently, so put the slowest first.
+
+    processes: The most child processes. The default depends on the free CPUs and memory. With 1, this process
+        compiles.
+    """
+    with counting_tasks(len(tasks)) as count_one:
+        _Run(tasks, processes, count_one).finish()
+
+
+class _NotCachedError(Exception):
+    """A kernel is not in the cache, and a child process should compile it."""
+
+
+def report_miss() -> None:
+    """Keep numba from compiling a kernel that is not cached, if this thread has a child process for that."""
+    if getattr(_thread, "compiler", None) is not None:
+        raise _NotCachedError
+
+
+def delegate_misses(dispatcher: Any, name: str) -> None:
+    """Make a numba dispatcher, whose cache calls `report_miss`, wait for a child process after a miss."""
+    load_or_compile = dispatcher.compile
+
+    def compile_signature(signature: Any) -> Any:
+        try:
+            return load_or_compile(signature)
+        except _NotCachedError:
+            compiler = _thread.compiler
+        # The exception has released numba's global lock, so other threads can load kernels meanwhile.
+        if compiler.compile(name, signature):
+            with suppress(_NotCachedError):
+                return load_or_compile(signature)
+        # The child failed, or the cache cannot be written. This thread compiles from now on.
+        _thread.compiler = None
+        return load_or_compile(signature)
+
+    dispatcher.compile = compile_signature
+
+
+class _Run:
+    """A queue of tasks, and the threads that run them. Each thread has at most one child process."""
+
+    def __init__(
+        self,
+        tasks: Sequence[Callable[[], object]],
+        processes: int | None,
+        count_one: Callable[[], None],
+    ) -> None:
+        self._tasks, self._processes, self._count_one = deque(tasks), processes, count_one
+        self._threads: list[threading.Thread] = []
+        self._errors: list[BaseException] = []
+
+    def finish(self) -> None:
+        try:
+            self._work()
+            # A thread adds the next one before it ends, so this loop sees them all.
+            for thread in self._threads:
+                thread.join()
+        finally:
+            self._tasks.clear()
+        if self._errors:
+            raise self._errors[0]
+
+    def spread(self) -> bool:
+        """Start another thread if a core and a task are left. Return whether to use child processes at all."""
+        if self._processes is None:
+            self._processes = min(available_cpus(), free_memory_bytes() // _COMPILER_BYTES)
+        if self._tasks and len(self._threads) + 1 < self._processes:
+            thread = threading.Thread(target=self._help, name="compile", daemon=True)
+            self._threads.append(thread)
+            thread.start()
+        return self._processes > 1
+
+    def _help(self) -> None:
+        try:
+            self._work()
+        except BaseException as error:  # noqa: BLE001  # finish() raises it
+            self._errors.append(error)
+            self._tasks.clear()
+
+    def _work(self) -> None:
+        with _Compiler(self.spread).of_this_thread():
+            while (task := self._next()) is not None:
+                task()
+                self._count_one()
+
+    def _next(self) -> Callable[[], object] | None:
+        try:
+            return self._tasks.popleft()
+        except IndexError:
+            return None
+
+
+class _Compiler:
+    """A child process that compiles kernels into the cache. It starts on first use, if `may_start` agrees."""
+
+    def __init__(self, may_start: Callable[[], bool]) -> None:
+        self._may_start = may_start
+        self._child: Any = None
+
+    @contextmanager
+    def of_this_thread(self) -> Iterator[None]:
+        outer, _thread.compiler = getattr(_thread, "compiler", None), self
+        try:
+            yield
+        finally:
+            _thread.compiler = outer
+            if self._child is not None:
+                process, channel = self._child
+                channel.end()
+                process.kill()
+                process.wait()
+
+    def compile(self, name: str, signature: Any) -> bool:
+        """Have the child process compile a kernel. Return False if it did not."""
+        try:
+            if self._child is None and not self._start():
+                return False
+            announce(name.rpartition(".")[2])
+            self._child[1].send((name, signature))
+            return bool(self._child[1].receive()[0])
+        except (OSError, EOFError) as error:
+            logger.warning(
+                "kernels compile on fewer cores, because a child process failed: %r", error
+            )
+            return False
+
+    def _start(self) -> bool:
+        from trilith.base.forking import start_fork_server
+
+        if not (sys.executable and self._may_start()):
+            return False
+        self._child = start_fork_server("trilith.base.jit.compiler_process")
+        self._child[1].send(sys.path)
+        return True
