@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import concatenated
 from trilith.ingest.sources.json_records import ObjectParser
-from trilith.ingest.sources.stored_columns import locate, project
+from trilith.ingest.sources.stored_columns import Selection
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, lost_chunks
 from trilith.ps.stream import Span
 
@@ -135,10 +135,8 @@ class _ArrowPayload:
 
     def __init__(self, columns: Sequence[str] | None, meta: Sequence[str]) -> None:
         self.columns = (*(columns or ()), *meta)
-        self._columns = columns
+        self._select = None if columns is None else Selection(columns)
         self._meta = meta
-        # The last message's projection. Threads that read other partitions may replace it at any time.
-        self._projection: _Projection | None = None
 
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
@@ -196,38 +194,7 @@ class _ArrowPayload:
             batches[0] if batches else pa.RecordBatch.from_pylist([], schema=table.schema)
         )
         records.validate(full=True)
-        if self._columns is None:
-            return records
-        projection = self._projection
-        if projection is None or not projection.schema.equals(records.schema):
-            projection = self._projection = _Projection(records.slice(0, 0), self._columns)
-        return projection.of(records)
-
-
-class _Projection:
-    """The selection of columns from messages of one schema. Locating them costs more than decoding does."""
-
-    def __init__(self, empty: pa.RecordBatch, names: Sequence[str]) -> None:
-        self.schema = schema = empty.schema
-        self._names = names
-        fields = list(cast("Any", schema))
-        self._paths = [locate(fields, name) for name in names]
-        self._stored = [schema.get_field_index(path[0]) for path in self._paths if path]
-        self._missing = [at for at, path in enumerate(self._paths) if path is None]
-        # Columns that need no conversion are selected in one call, instead of one by one.
-        self._is_plain = all(path is None or len(path) == 1 for path in self._paths)
-        if self._is_plain:
-            wanted = project(empty, self._paths, names).schema
-            self._is_plain = min(self._stored, default=-1) >= 0 and self.of(empty).schema == wanted
-
-    def of(self, records: pa.RecordBatch) -> pa.RecordBatch:
-        """Return the selected columns of a message. Those that the message lacks are null."""
-        if not self._is_plain:
-            return project(records, self._paths, self._names)
-        selected = records.select(self._stored).replace_schema_metadata(None)
-        for at in self._missing:
-            selected = selected.add_column(at, self._names[at], pa.nulls(records.num_rows))
-        return selected
+        return records if self._select is None else self._select(records)
 
 
 class _TooManyRowsError(ValueError):

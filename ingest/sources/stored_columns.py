@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
 
 # The number of rows sampled for map keys.
 _NAMED_ROWS = 1_000
+_MOST_PLANS = 8
 
 
 def column_names(schema: pa.Schema) -> list[str]:
@@ -102,7 +102,7 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
 
 
 class Selection:
-    """A reusable selection of a stream's columns by name, for record batches whose schemas vary.
+    """A thread-safe selection of a stream's columns by name, for record batches whose schemas vary.
 
     Selecting a packed column (model.packed) selects every stored column that has any of its statistics,
     so their names are ignored from there on. Any other statistic is taken out of the packed columns.
@@ -115,18 +115,21 @@ class Selection:
             self._members.update(members_of(name))
             if not members_of(name) and name not in self._members:
                 self._names.append(name)
-        # The plans for the schemas that were seen last. A stream alternates between a few.
-        self._plans: deque[tuple[pa.Schema, _Plan]] = deque(maxlen=8)
+        # The plans for the latest schemas, of which a stream alternates between a few.
+        self._plans: tuple[_Plan, ...] = ()
 
     def __call__(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         schema = batch.schema
-        plan = next((plan for known, plan in self._plans if known.equals(schema)), None)
+        plan = next((one for one in self._plans if one.schema.equals(schema)), None)
         if plan is None:
             plan = self._plan(schema)
-            self._plans.appendleft((schema, plan))
-        if plan.is_whole:
-            return batch
-        found = project(batch, plan.paths, plan.names)
+            self._plans = (plan, *self._plans[: _MOST_PLANS - 1])
+        if plan.stored is not None:
+            found = batch.select(plan.stored).replace_schema_metadata(None)
+            for at in plan.missing:
+                found = found.add_column(at, plan.names[at], pa.nulls(batch.num_rows))
+        else:
+            found = project(batch, plan.paths, plan.names)
         for at, packed in plan.packed.items():
             name = plan.names[at]
             parts = [member_column(one, batch.column(one), name) for one in packed]
@@ -143,17 +146,30 @@ class Selection:
             if (found := [one for one in stored if name in members_of(one)])
         }
         fields: Any = schema
+        fields = list(fields)
         paths = [locate(fields, name) for name in names]
-        return _Plan(names, paths, packed, names == stored and not packed)
+        places = {name: at for at, name in enumerate(stored)}
+        own = [places[path[0]] for path in paths if path]
+        is_plain = all(len(path or ()) <= 1 for path in paths) and all(
+            _without_views(fields[at].type) == fields[at].type for at in own
+        )
+        missing = [at for at, path in enumerate(paths) if path is None]
+        return _Plan(schema, names, paths, packed, own if own and is_plain else None, missing)
 
 
 class _Plan(NamedTuple):
-    """How to select from one schema. `packed` lists the packed columns that have names[i], by i."""
+    """How to select from one schema.
 
+    packed: The packed columns that have names[i], by i. missing: Each i for which names[i] is not stored.
+    stored: The indices of the other columns, if they need no conversion and can be selected in one call.
+    """
+
+    schema: pa.Schema
     names: list[str]
     paths: list[ColumnPath | None]
     packed: dict[int, list[str]]
-    is_whole: bool
+    stored: list[int] | None
+    missing: list[int]
 
 
 def project(
