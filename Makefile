@@ -53,7 +53,7 @@ $(INSTALLED_DEV): $(INSTALLED)
 # Installed separately, because pyarrow imports pandas and numba imports SciPy if they can, which slows each process.
 $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
-		pandas scipy scikit-learn river lightgbm cloudpickle joblib narwhals threadpoolctl
+		pandas scipy scikit-learn river lightgbm joblib narwhals threadpoolctl
 	touch $@
 
 # Install PyTorch's CPU build first: from pip's find-links if available, and otherwise from PyTorch's index.

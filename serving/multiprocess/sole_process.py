@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from numba import cloudpickle
+import cloudpickle
 
 from trilith.base.rpc.listening import take_over
 from trilith.base.watched_files import reload_listeners
@@ -50,7 +50,7 @@ class _WithClosures:
         self._value = value
 
     def __reduce__(self) -> tuple[object, ...]:
-        return pickle.loads, (cloudpickle.dumps(self._value),)  # type: ignore[no-untyped-call, unused-ignore]
+        return pickle.loads, (cloudpickle.dumps(self._value),)
 
 
 class SoleProcessServer(MultiprocessServer):
