@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 NAMES = (
     "startup",
+    "loop",
     "table",
     "scale",
     "train",

@@ -1,4 +1,4 @@
-"""Run `trilith train` and Vowpal Wabbit as subprocesses for benchmarks.train."""
+"""Run `trilith train` and Vowpal Wabbit as subprocesses for benchmarks.train and benchmarks.whole."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Pass(NamedTuple):
 
 
 def write_for_vw(path: Path, log: pa.Table, names: Sequence[str], *, spaces: bool) -> Path:
-    """A log as its text. spaces: a namespace for each field, which --rank makes pairs of; else one for all."""
+    """Append a log to a file in VW's format. With `spaces`, each field has a namespace, as --rank needs."""
     compute: Any = pc
-    with path.open("w") as file:
+    with path.open("a") as file:
         for batch in log.to_batches():
             parts: list[Any] = [compute.if_else(compute.greater(batch["click"], 0), "1", "-1")]
             for letter, name in zip(string.ascii_letters, names, strict=False):
@@ -45,7 +45,7 @@ def write_for_vw(path: Path, log: pa.Table, names: Sequence[str], *, spaces: boo
     return path
 
 
-def _timed(command: Sequence[str]) -> tuple[float, str]:
+def timed(command: Sequence[str]) -> tuple[float, str]:
     """(seconds, what it said)."""
     began_s = time.perf_counter()
     done = subprocess.run(command, capture_output=True, text=True, timeout=_DEADLINE_S, check=False)
@@ -53,6 +53,14 @@ def _timed(command: Sequence[str]) -> tuple[float, str]:
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}:\n{said}")
     return took_s, said
+
+
+def vw_loss(output: str) -> float:
+    """Return the progressive loss in VW's output."""
+    found = _LOSS.search(output)
+    if found is None:
+        raise RuntimeError(f"vowpalwabbit did not report a loss:\n{output}")
+    return float(found[1])
 
 
 class VowpalWabbit:
@@ -64,16 +72,13 @@ class VowpalWabbit:
             *(*_VW, "--loss_function", "logistic", "-b", str(bits), *learner),
             *("-d", str(text), "--cache_file", str(cache), "--progress", "10000000"),
         ]
-        _timed(self._command)
-        self._start_s = median([_timed([*_VW, "--version"])[0] for _ in range(3)])
+        timed(self._command)
+        self._start_s = median([timed([*_VW, "--version"])[0] for _ in range(3)])
 
     def run(self) -> Pass:
         """One pass."""
-        took_s, said = _timed(self._command)
-        found = _LOSS.search(said)
-        if found is None:
-            raise RuntimeError(f"vowpalwabbit did not report a loss:\n{said}")
-        return Pass(took_s - self._start_s, took_s, float(found[1]))
+        took_s, said = timed(self._command)
+        return Pass(took_s - self._start_s, took_s, vw_loss(said))
 
 
 class Train:
@@ -96,6 +101,6 @@ class Train:
         """One pass; it says itself how long it took from its first record to its last epoch."""
         outcome = self._job.with_suffix(".json")
         command = [sys.executable, "-m", "trilith", "train", str(self._job)]
-        took_s, _ = _timed([*command, "--quiet", "--json", str(outcome)])
+        took_s, _ = timed([*command, "--quiet", "--json", str(outcome)])
         found = json.loads(outcome.read_text())
         return Pass(found["elapsed_s"], took_s, found["log_loss"])

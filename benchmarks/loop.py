@@ -217,7 +217,7 @@ def steady(loop: ServedJob, seconds: float) -> Figures:
 
 def main() -> None:
     """Run the peak rounds, the steady run and the audit."""
-    options = parse_options(__doc__, long="run steadily for ten minutes; this writes about 35 GB")
+    options = parse_options(__doc__, long="run steadily for ten minutes; this writes about 40 GB")
     rounds, round_s, steady_s = (1, 2.0, 10.0) if options.quick else (5, 4.0, 60.0)
     steady_s = 600.0 if "long" in options.flags else steady_s
     with tempfile.TemporaryDirectory(prefix="trilith-loop-") as name:

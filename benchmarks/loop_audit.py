@@ -32,7 +32,11 @@ class Checksum(NamedTuple):
 
 def audit(job: Path) -> tuple[Checksum, Checksum]:
     """Return the checksums of the impressions and of the examples of a job that has stopped."""
-    spec = resolve(load_job(job)).examples.features
+    # Resolve the job beside an empty stream, as it began, because `statistics: auto` depends on the records.
+    began = job.parent / "began" / job.name
+    began.parent.mkdir()
+    began.write_bytes(job.read_bytes())
+    spec = resolve(load_job(began), follow=True).examples.features
     statistics = spec.statistics
     if statistics is None:
         raise ValueError("the job has no statistics")
