@@ -1,0 +1,38 @@
+"""Commands import only the parts of Trilith that their job uses (ADR 0101)."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.system
+
+JOB = Path(__file__).parents[2] / "examples" / "custom-csv.yaml"
+PROGRAM = """
+import sys
+from trilith.cli.app import main
+try:
+    main()
+finally:
+    open("modules", "w").write("\\n".join(sys.modules))
+"""
+OF_OTHER_JOBS = (
+    *("ray", "torch", "lmdb", "confluent_kafka", "pyarrow.parquet"),
+    *("trilith.serving.server.server", "trilith.ingest.joiner.joiner"),
+)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "used", "unused"),
+    [
+        (["train", str(JOB), "--quiet"], "trilith.worker.loop", OF_OTHER_JOBS),
+        (["--help"], "typer", ("numba", "pyarrow", "grpc")),
+    ],
+)
+def test_a_command_leaves_out_what_it_does_not_use(tmp_path, arguments, used, unused):
+    command = [sys.executable, "-c", PROGRAM, *arguments]
+    subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=240)
+    modules = set((tmp_path / "modules").read_text().splitlines())
+    assert used in modules
+    assert not modules.intersection(unused)

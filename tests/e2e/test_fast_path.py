@@ -1,0 +1,46 @@
+"""A model with stored and fixed features predicts and logs the same on the fast path as on the general one."""
+
+import numpy as np
+import pytest
+
+from tests.e2e.shop import FEATURES, FIRST_S, ITEM, USER, query, shop_job, stored, train
+from trilith.base.clock import SystemClock
+from trilith.serving.predict.fast_path import FastPathReader
+from trilith.serving.requests import named_request
+
+pytestmark = pytest.mark.system
+
+TAGS = {"name": "tags", "kind": "multi_valued", "separator": "|", "attribute_of": "item"}
+FIXED = [
+    {"name": "age", "kind": "numeric", "in_requests": 3},
+    {"name": "band", "kind": "categorical", "column": "age", "in_requests": 2},
+]
+PAIR = {"name": "pair", "kind": "cross", "of": ["user", "brand"]}
+CANDIDATES = [
+    {"item": "i3"},
+    {"item": "i4", "brand": "b0", "price": 2.5},
+    {"item": "new", "age": 7},
+]
+
+
+@pytest.mark.parametrize("features", [[*FEATURES, TAGS, PAIR, *FIXED], [USER, ITEM, *FIXED]])
+def test_both_paths_agree(tmp_path, features):
+    job = shop_job(tmp_path, features=features, statistics="auto", model={"kind": "deepfm"})
+    train(job)
+    predictor = stored(job).predictor(SystemClock())
+    assert FastPathReader.can_read(predictor.spec)
+    reader = FastPathReader(predictor.spec, 100, None)
+
+    def read(candidates):
+        request = reader.decode(named_request({"user": 5}, candidates).SerializeToString())
+        return reader.features(request, FIRST_S * 1_000_000)
+
+    candidates = [{k: v for k, v in one.items() if k in predictor.fields} for one in CANDIDATES]
+    found = predictor.predict_features(read(candidates))
+    expected = predictor.predict(query(predictor, {"user": 5}, candidates))
+    assert np.ptp(expected.probabilities) > 1e-3
+    np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=1e-4)
+    assert found.known.dense.tobytes() == expected.known.dense.tobytes()
+    assert found.known.columns() == expected.known.columns()
+    if TAGS in features:
+        assert read([{"item": "i3", "tags": "a|b"}]) is None
