@@ -45,11 +45,11 @@ def _write_scores(
         least, most = scores[0], scores[q - 1]
         for i in range(n):
             # Nothing here branches, because the processor cannot predict a value's quantile.
-            x, above = values[i, column], 0
+            x, above = values[i, column], np.int64(0)
             for step in _STEPS:  # find the first quantile that is not below x
                 above += step * np.int64(load(known, above + step - 1) < x)
-            above = min(above, q - 1)
-            below = max(above - 1, 0)
+            above = min(above, np.int64(q - 1))
+            below = max(above - 1, np.int64(0))
             low, high = load(known, below), load(known, above)
             lower, upper = load(level, below), load(level, above)
             score = upper if high == x else lower + (x - low) / (high - low) * (upper - lower)

@@ -203,8 +203,8 @@ def learn_examples(
         store(field_of, i, np.int64(i))
     # Most jobs have the same values and initial variances in every example, so fill in those columns once.
     first, is_uniform = load(policies.hyper, KALMAN_WEIGHT), values.shape[0] == 0
-    for at in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
-        is_uniform &= load(policies.hyper, at) == first
+    for setting in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
+        is_uniform &= load(policies.hyper, setting) == first
     for i in range(_VALUE * height, COLUMNS * height):
         store(columns, i, first if i >= _FIRST * height else _ONE)
     run_end: Int = np.int64(0)
