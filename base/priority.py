@@ -12,6 +12,8 @@ from trilith.base.machine import thread_names
 _SAVING = 10
 # Training gets a third of the CPU share of a thread that serves requests.
 _LEARNING = 5
+# Beside a serving process, training gets a tenth. It catches up from its log after a peak.
+_BESIDE_SERVING = 10
 
 
 def run_behind_training() -> None:
@@ -34,9 +36,11 @@ def run_process_behind_serving() -> None:
     """Give all current and future threads of this process a lower CPU priority than its serving processes."""
     for thread in thread_names():
         with suppress(OSError):  # the thread has ended
-            os.setpriority(
-                os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, thread) + _LEARNING
-            )
+            niceness = os.getpriority(os.PRIO_PROCESS, thread) + _BESIDE_SERVING
+            os.setpriority(os.PRIO_PROCESS, thread, niceness)
+            if os.sched_getscheduler(thread) == os.SCHED_OTHER:
+                # A batch thread does not preempt a request when it wakes up.
+                os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _give_way(niceness: int) -> None:

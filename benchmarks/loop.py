@@ -9,7 +9,8 @@ loop_requests_per_s, loop_vs_alone: Throughput with 4 callers, and relative to t
 loop_p50_ms, loop_p50_vs_alone: The same for the median latency with one caller.
 
 Requests take priority over training, so training may fall behind at that peak. A steady run at STEADY_PER_S
-therefore follows, for one minute, or ten with --long:
+therefore follows, for one minute, or ten with --long. It has only STEADY_USERS users, because the model keeps
+counts for each pair of a user and an item, and its growth would hide a leak.
 
 steady_examples_per_s: The rate at which the job trained on examples.
 steady_p99_ms: The 99th percentile of latency.
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from benchmarks.harness import Figures
 
 USERS, ITEMS, BRANDS, CANDIDATES, CALLERS = 5_000, 2_000, 20, 50, 4
-STEADY_PER_S = 760
+STEADY_PER_S, STEADY_USERS = 760, 100
 # The limit for starting a job, which may compile kernels, and for training on a backlog.
 _DEADLINE_S = 240.0
 
@@ -113,7 +114,7 @@ class ServedJob:
             for _ in range(200)
         ]
         self._counting = threading.Lock()
-        self.responses = 0
+        self.responses, self.users = 0, USERS
         self._wait(self._responds, "answer a request")
 
     def call(self, seconds: float, callers: int, per_s: float | None = None) -> list[float]:
@@ -147,7 +148,7 @@ class ServedJob:
         return sum(one.memory_full_info().pss for one in (main, *main.children(recursive=True)))
 
     def _request(self) -> float:
-        user, slate = self._rng.randrange(USERS), self._rng.choice(self._slates)
+        user, slate = self._rng.randrange(self.users), self._rng.choice(self._slates)
         began_s = time.monotonic()
         response = self._client.predict({"user": user, "device": user % 3}, slate, timeout_s=30.0)
         took_s = time.monotonic() - began_s
@@ -194,6 +195,7 @@ def peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
 
 def steady(loop: ServedJob, seconds: float) -> Figures:
     """Send STEADY_PER_S requests a second, and watch the backlog and the memory."""
+    loop.users = STEADY_USERS
     samples: list[tuple[float, int, int, int]] = []
     with ThreadPoolExecutor(1) as pool:
         calls = pool.submit(loop.call, seconds, CALLERS, STEADY_PER_S)
