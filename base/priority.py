@@ -12,8 +12,8 @@ from trilith.base.machine import thread_names
 _SAVING = 10
 # Training gets a third of the CPU share of a thread that serves requests.
 _LEARNING = 5
-# Beside a serving process, training gets a tenth. It catches up from its log after a peak.
-_BESIDE_SERVING = 10
+# Not empty if Trilith started this process, rather than a program that calls one of its commands.
+_own_process: list[None] = []
 
 
 def run_behind_training() -> None:
@@ -32,11 +32,19 @@ def run_behind_serving() -> None:
     _give_way(_LEARNING)
 
 
+def own_process() -> None:
+    """Allow run_process_behind_serving() to change this process, which runs nothing but one command."""
+    _own_process.append(None)
+
+
 def run_process_behind_serving() -> None:
-    """Give all current and future threads of this process a lower CPU priority than its serving processes."""
-    for thread in thread_names():
+    """Give all current and future threads of this process a lower CPU priority than its serving processes.
+
+    A process cannot raise its priority again, so this does nothing unless own_process() was called.
+    """
+    for thread in thread_names() if _own_process else ():
         with suppress(OSError):  # the thread has ended
-            niceness = os.getpriority(os.PRIO_PROCESS, thread) + _BESIDE_SERVING
+            niceness = os.getpriority(os.PRIO_PROCESS, thread) + _LEARNING
             os.setpriority(os.PRIO_PROCESS, thread, niceness)
             if os.sched_getscheduler(thread) == os.SCHED_OTHER:
                 # A batch thread does not preempt a request when it wakes up.

@@ -89,6 +89,7 @@ def main() -> None:
     for name in _BLAS_THREADS:
         os.environ.setdefault(name, "1")
     allow_more_files()
+    own_process()
     if os.getpid() == 1:
         # PID 1 in a container receives only the signals for which it has a handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
