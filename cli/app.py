@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from trilith.base.priority import own_process
 from trilith.base.rpc.listening import allow_more_files
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cli.exit_codes import EXIT_CODES

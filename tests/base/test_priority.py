@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.base.priority import run_behind_serving, run_behind_training
+from trilith.base.priority import (
+    run_behind_serving,
+    run_behind_training,
+    run_process_behind_serving,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,4 +41,10 @@ def test_a_thread_gives_way_and_no_other_does(give_way: Callable[[], None]) -> N
     thread.start()
     thread.join()
     assert seen[0] > before or before == 19
+    assert niceness() == before
+
+
+def test_a_program_that_calls_a_command_keeps_its_priority() -> None:
+    before = niceness()
+    run_process_behind_serving()
     assert niceness() == before

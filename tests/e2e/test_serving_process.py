@@ -73,7 +73,7 @@ def test_the_child_has_priority_and_ends_with_the_job_however_that_ends(start, t
             child, family = ready_replica(admin).serving_pid, family_of(process)
         assert child in family
         process.wait_for("end of stream")
-        lower = min(19, os.getpriority(os.PRIO_PROCESS, child) + 10)
+        lower = min(19, os.getpriority(os.PRIO_PROCESS, child) + 5)
         assert os.getpriority(os.PRIO_PROCESS, process.pid) == lower
         process.end(number)  # reads standard error, which the family shares, to its end
         wait_until_gone(family)
