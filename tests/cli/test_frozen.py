@@ -47,6 +47,7 @@ def test_several_serve_beside_a_running_trainer(start: type[Process], tmp_path: 
     trainer.wait_for("serving small on")
     store = OfflineStore.at(str(tmp_path / "store"))
     until(lambda: store.location.list(MANIFESTS), "a checkpoint")
+    until(lambda: store.manifest(None).holds_model, "a checkpoint after the first example")
     frozen = [start("serve", job, "--frozen", "--plain") for _ in range(2)]
     found = [process.wait_for(SERVING) for process in frozen]
     for one in found:

@@ -130,7 +130,8 @@ def test_the_model_describes_itself(client: PredictClient) -> None:
 @pytest.mark.parametrize(
     ("context", "candidates", "message"),
     [
-        (CONTEXT, [{"itme": 1}], "feature 'itme', candidate 0"),
+        (CONTEXT, [{"itme": 1}], "feature 'itme': is not an input"),
+        (CONTEXT, [{"item_id": 1}, {"itme": 1}], "feature 'itme', candidate 1"),
         (CONTEXT, [{"item_id": 1}, {"item_id": [1, 2]}], "feature 'item_id', candidate 1"),
         (CONTEXT, [{"price": "cheap"}], "is not a number; cheap was sent"),
         (CONTEXT, [{"price": float("inf")}], "inf was sent"),
