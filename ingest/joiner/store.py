@@ -325,7 +325,7 @@ class JoinStore:
         if is_tidying:
             for place in self._older(oldest_us, newest):
                 del self._newest_us[place]
-            # Mapping the file anew releases the pages that were read, which count as the process's memory.
+            # Remap the file to release the pages that were read, which count toward resident memory.
             self._write(lambda _: None, remap=True)
 
     def _write(self, change: Callable[[Any], object], *, remap: bool = False) -> None:

@@ -86,7 +86,7 @@ class FastPathReader:
 
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
-        """Return whether requests to a model with these features can consist of single, plain values."""
+        """Return whether the fast path applies: no computed columns, and only stored lists and vectors."""
         several = {one.name for one in spec.given if one.has_many}
         return (
             not spec.computed
