@@ -1,9 +1,9 @@
-"""Build request messages from Python values, for the client."""
+"""Build request messages from Python values, for the client and for JSON requests."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import date
 from decimal import Decimal
 from operator import itemgetter
@@ -16,7 +16,7 @@ from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 # The value of a feature; a sequence gives several values to a multi-valued feature.
 Scalar = str | bool | int | float | bytes | Decimal | date
@@ -24,6 +24,10 @@ FeatureValue = Scalar | Sequence[Scalar] | np.ndarray[Any, Any] | None
 
 # The values of a feature for all candidates.
 FeatureColumn = Sequence[FeatureValue] | np.ndarray[Any, Any]
+
+# The types that columnar_request() does not check again. A JSON decoder would accept a large integer as a
+# float and lose digits.
+TRUSTED_TYPES = (int, str)
 
 _INT64 = range(-(1 << 63), 1 << 63)
 _EXACT = range(-(1 << 53), (1 << 53) + 1)  # the integers that a float64 represents exactly
@@ -42,27 +46,31 @@ def compact_request(
 
     A columnar request takes a tenth of the time to build. Raises like named_request().
     """
-    return _columnar(context, candidates) or named_request(context, candidates)
+    if isinstance(candidates, list | tuple) and set(map(type, candidates)) == {dict}:
+        first = candidates[0]
+        if first and set(map(len, candidates)) == {len(first)}:
+            columns = (((name, object), [*map(itemgetter(name), candidates)]) for name in first)
+            with suppress(KeyError):
+                if request := columnar_request(context, columns):
+                    return request
+    return named_request(context, candidates)
 
 
-def _columnar(context: Mapping[str, Any], candidates: Any) -> pb.PredictRequest | None:
-    """Build a columnar request if all candidates have the same scalar, uniformly typed features, else None."""
-    if not isinstance(candidates, list | tuple) or set(map(type, candidates)) != {dict}:
-        return None
-    first = candidates[0]
-    if not first or set(map(len, candidates)) != {len(first)}:
-        return None
+def columnar_request(
+    context: Mapping[str, Any], columns: Iterable[tuple[tuple[str, type], Sequence[Any]]]
+) -> pb.PredictRequest | None:
+    """Build a columnar request, or return None unless each feature has scalar values of one type.
+
+    columns: ((name, type), values) of each candidate feature. The type is ignored unless it is in TRUSTED_TYPES.
+    """
     request = pb.PredictRequest()
+    add_shared, add_own = request.packed.context.add, request.packed.candidates.add
     for name, value in context.items():
-        if value is not None and not scalar_column(request.packed.context.add(name=name), [value]):
+        if value is not None and not _fill(add_shared(name=name), type(value), (value,)):
             return None
-    try:
-        for name in first:
-            values = list(map(itemgetter(name), candidates))
-            if not scalar_column(request.packed.candidates.add(name=name), values):
-                return None
-    except KeyError:
-        return None
+    for (name, kind), values in columns:
+        if not _fill(add_own(name=name), kind, values):
+            return None
     return request
 
 
@@ -101,19 +109,21 @@ def packed_request(
     )
 
 
-def scalar_column(column: pb.Column, values: list[Any]) -> bool:
+def _fill(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
     """Fill a protobuf column with values of one scalar type. Return False if the types are incompatible."""
-    types = set(map(type, values))
+    if kind in TRUSTED_TYPES:
+        repeated: Any = column.ints if kind is int else column.strings
+    elif len(types := set(map(type, values))) == 1 and (field := _FIELDS.get(type(values[0]))):
+        repeated = getattr(column, _PLURALS[field])
+    elif types == {int, float} and all(type(v) is float or v in _EXACT for v in values):
+        repeated = column.numbers
+    else:
+        return False
     try:
-        if len(types) == 1 and (field := _FIELDS.get(type(values[0]))) is not None:
-            getattr(column, _PLURALS[field]).values.extend(values)
-            return True
+        repeated.values.extend(values)
     except ValueError:  # an integer that is too large
         return False
-    if types == {int, float} and all(type(v) is float or v in _EXACT for v in values):
-        column.numbers.values.extend(values)
-        return True
-    return False
+    return True
 
 
 def _values(features: Mapping[str, FeatureValue], candidate: int | None) -> dict[str, pb.Value]:

@@ -14,18 +14,14 @@ from trilith.base.rpc.json_bodies import check_containers
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict.query import check_columns, checked_size
-from trilith.serving.requests import named_request, scalar_column
+from trilith.serving.requests import TRUSTED_TYPES, columnar_request, named_request
 from trilith.serving.server import json_messages as plain
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     # The name and value type of each of a candidate's features, sorted by name.
     _Layout = tuple[tuple[str, type], ...]
 
 _PREDICT = msgspec.json.Decoder(plain.PredictRequest)
-# The types that the decoder checks. It would accept a large integer as a float and lose digits.
-_CHECKED = (int, str)
 # Limits on the decoders that are kept.
 _MOST_LAYOUTS, _MOST_NAME_CHARACTERS = 16, 1 << 14
 
@@ -66,7 +62,7 @@ class PredictDecoder:
             checked_size(len(candidates), self._max_candidates)
             check_columns(len(context) + len(layout))
             columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
-            if request := _packed(context, zip(layout, columns, strict=True)):
+            if request := columnar_request(context, zip(layout, columns, strict=True)):
                 return requested, request
         return None
 
@@ -81,7 +77,7 @@ class PredictDecoder:
             layout = tuple((name, type(first[name])) for name in sorted(first))
             columns = (((name, object), [*map(itemgetter(name), candidates)]) for name, _ in layout)
             with suppress(KeyError):
-                if request := _packed(context, columns):
+                if request := columnar_request(context, columns):
                     self._expect(layout)
                     return requested, request
         return requested, named_request(context, [*map(as_mapping, candidates)])
@@ -99,7 +95,7 @@ class PredictDecoder:
 def _decoder_of(layout: _Layout) -> msgspec.json.Decoder[Any]:
     """Return a decoder of the requests whose candidates all have exactly these features."""
     fields: list[Any] = [
-        (f"f{at}", kind if kind in _CHECKED else Any, msgspec.field(name=name))
+        (f"f{at}", kind if kind in TRUSTED_TYPES else Any, msgspec.field(name=name))
         for at, (name, kind) in enumerate(layout)
     ]
     candidate: Any = msgspec.defstruct("Candidate", fields, forbid_unknown_fields=True, gc=False)
@@ -107,34 +103,6 @@ def _decoder_of(layout: _Layout) -> msgspec.json.Decoder[Any]:
         "Request", [("candidates", list[candidate])], bases=(plain.PredictRequest,), kw_only=True
     )
     return msgspec.json.Decoder(request)
-
-
-def _packed(
-    context: dict[str, Any], columns: Iterable[tuple[tuple[str, type], Sequence[Any]]]
-) -> pb.PredictRequest | None:
-    """Build a columnar request, or return None unless each feature has scalar values of one type.
-
-    columns: ((name, type), values) of each candidate feature. The types int and str are trusted.
-    """
-    request = pb.PredictRequest()
-    add_shared, add_own = request.packed.context.add, request.packed.candidates.add
-    for name, value in context.items():
-        if value is not None and not _fill(add_shared(name=name), type(value), (value,)):
-            return None
-    for (name, kind), values in columns:
-        if not _fill(add_own(name=name), kind, values):
-            return None
-    return request
-
-
-def _fill(column: pb.Column, kind: type, values: Sequence[Any]) -> bool:
-    if kind not in _CHECKED:
-        return scalar_column(column, list(values))
-    try:
-        (column.ints if kind is int else column.strings).values.extend(values)
-    except ValueError:  # an integer that is too large
-        return False
-    return True
 
 
 def as_mapping(given: dict[str, Any] | list[None]) -> dict[str, Any]:
