@@ -6,49 +6,19 @@ import fcntl
 import os
 import time
 from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 # Longer than any kernel takes to compile, even on a busy machine. After this, a waiter compiles it too.
 _TIMEOUT_S = 120.0
 _POLL_S = 0.02
 
 
-def compile_under_lock(dispatcher: Any) -> None:
-    """Make a disk-caching numba dispatcher compile under a cross-process lock.
-
-    Otherwise each process of a starting job would spend a minute compiling the same kernels. This cannot
-    deadlock, because numba compiles in one thread per process and kernels have no call cycles.
-    """
-    cache, compiler = dispatcher._cache, dispatcher._compiler  # noqa: SLF001  numba has no public names for them
-    compile_alone, save = compiler.compile, cache.save_overload
-
-    def compile_or_load(types: Any, return_type: Any) -> Any:
-        with _turn(Path(cache._cache_file._index_path)):  # noqa: SLF001
-            found = cache.load_overload(types, dispatcher.targetctx)
-            if found is None:
-                found = compile_alone(types, return_type)
-                save(types, found)
-            else:
-                dispatcher.targetctx.insert_user_function(
-                    found.entry_point, found.fndesc, [found.library]
-                )
-        return found
-
-    compiler.compile = compile_or_load
-    # numba would save the result of compile() again, but it is already saved.
-    cache.save_overload = _leave_it
-
-
-def _leave_it(types: Any, compiled: Any) -> None:
-    del types, compiled
-
-
 @contextmanager
-def _turn(index: Path) -> Iterator[None]:
+def compile_lock(index: Path) -> Iterator[None]:
     """Hold an exclusive lock for a cache index file, or run unlocked if its directory is not writable."""
     lock = index.with_suffix(".lock")
     fd = -1

@@ -1,7 +1,7 @@
 """Read and write folders of kernels that were compiled ahead of time.
 
 kernels.json records the sources, library versions and target CPU. Each kernel signature has one file, which
-holds a checksum and numba's code (see base.jit.decorators). Nothing depends on paths, owners or file times.
+holds a checksum and numba's code (see base.jit.numba_private). Nothing depends on paths, owners or file times.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ def _made_with() -> dict[str, str]:
     sources = [
         *sorted(PACKAGE_ROOT.glob("*/kernels/*.py")),
         *sorted(PACKAGE_ROOT.glob("*/*/kernels/*.py")),
-        *(Path(__file__).with_name(name) for name in ("decorators.py", "helpers.py")),
+        *(Path(__file__).with_name(name) for name in ("decorators.py", "numba_private.py")),
     ]
     return {
         "system": f"{sys.platform} {platform.machine()}",

@@ -51,9 +51,8 @@ def report_miss() -> None:
         raise _NotCachedError
 
 
-def delegate_misses(dispatcher: Any, name: str) -> None:
-    """Make a numba dispatcher, whose cache calls `report_miss`, wait for a child process after a miss."""
-    load_or_compile = dispatcher.compile
+def delegating_misses(load_or_compile: Callable[[Any], Any], name: str) -> Callable[[Any], Any]:
+    """Wrap a kernel's compile function, so that it waits for a child process after `report_miss`."""
 
     def compile_signature(signature: Any) -> Any:
         try:
@@ -68,7 +67,7 @@ def delegate_misses(dispatcher: Any, name: str) -> None:
         _thread.compiler = None
         return load_or_compile(signature)
 
-    dispatcher.compile = compile_signature
+    return compile_signature
 
 
 class _Run:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
+from numba.core.caching import FunctionCache
 from numba.core.compiler import CompileResult
 from numba.core.dispatcher import Dispatcher
 
-from trilith.base.jit import decorators, kernel_folder
+from trilith.base.jit import decorators, kernel_folder, numba_private
 from trilith.base.jit.kernel_folder import (
     VARIABLE,
     KernelFolderError,
@@ -48,7 +49,8 @@ def _as_at_the_start(monkeypatch: pytest.MonkeyPatch):
     folder_in_use.cache_clear()
     yield
     folder_in_use.cache_clear()
-    decorators._warn_about_other_numba.cache_clear()
+    numba_private._warn_about_other_numba.cache_clear()
+    numba_private._falls_back.cache_clear()
 
 
 @pytest.fixture
@@ -155,3 +157,11 @@ def test_kernels_run_though_numba_loads_and_caches_in_another_way(
     imported_anew()
     assert "cannot be loaded by this numba version" in caplog.text
     assert "has internals that this Trilith version does not support" in caplog.text
+
+
+def test_kernels_run_uncached_if_numba_fails_the_check(monkeypatch, caplog) -> None:
+    crossed(cross_fids)
+    monkeypatch.delattr(FunctionCache.__base__, "_load_overload")
+    numba_private._falls_back.cache_clear()
+    imported_anew()
+    assert caplog.text.count("so kernels cannot be cached") == 1

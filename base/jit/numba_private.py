@@ -1,0 +1,373 @@
+"""All uses of numba's private API, and a check of that API (ADR 0101).
+
+They cache kernels, load them without their LLVM IR, and compile their helpers to IR only. Any numba release
+may break one of these. Trilith then logs a warning, and falls back to numba's public API for that part.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import stat
+import tempfile
+from contextlib import contextmanager
+from copy import copy
+from functools import cache, cached_property, partial, update_wrapper
+from inspect import signature
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numba
+from llvmlite import binding as llvm
+
+from trilith.base.jit.compile_lock import compile_lock
+from trilith.base.jit.kernel_folder import KernelFolder, WritableKernelFolder, folder_in_use
+from trilith.base.jit.parallel import delegating_misses, report_miss
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+logger = logging.getLogger(__name__)
+
+# _nrt=False disables reference counting, so allocations fail to compile.
+OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
+
+_core: Any = numba.core
+
+# The effect of each fallback, and a function that fails if numba lacks the API that avoids it.
+_UNCACHED = "kernels cannot be cached, and every start spends about a minute compiling"
+_SLOW_LOADING = "cached kernels load more slowly"
+_SLOW_COMPILING = "kernels take twice as long to compile"
+_PROBES: dict[str, Callable[[], object]] = {
+    _UNCACHED: lambda: (
+        _core.caching.FunctionCache._load_overload,
+        _core.compiler.CompileResult._rebuild,
+    ),
+    _SLOW_LOADING: lambda: _core.codegen.JITCodeLibrary._get_module_for_linking,
+    _SLOW_COMPILING: lambda: (
+        _core.codegen.JITCodeLibrary._optimize_final_module,
+        _core.codegen.JITCodeLibrary._finalize_final_module,
+        _core.registry.cpu_target.options.parse_as_flags,
+        _core.registry.cpu_target.target_context.insert_user_function,
+        _core.compiler.Flags().no_compile,
+        signature(_core.compiler.compile_extra).bind(*range(7), library=None),
+    ),
+}
+
+
+@cache
+def _falls_back(effect: str) -> bool:
+    """Return whether this numba version needs the fallback with this effect. Warn if it does."""
+    try:
+        _PROBES[effect]()
+    except (AttributeError, TypeError) as error:
+        _warn_about_other_numba(str(error), effect)
+        return True
+    return False
+
+
+@cache
+def _warn_about_other_numba(why: str, effect: str) -> None:
+    logger.warning(
+        "numba %s has internals that this Trilith version does not support (%s), so %s. Install a "
+        "supported numba version or upgrade Trilith.",
+        *(numba.__version__, why, effect),
+    )
+
+
+def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
+    """Make a dispatcher cache its code on disk. After a failure, return False: the dispatcher is then unusable.
+
+    digest: A hash of the sources that the code depends on. name: The kernel's name, if it is one of Trilith's.
+    """
+    try:
+        if name is None:
+            _enable_cache(dispatcher, digest)
+        else:
+            dispatcher._cache = _FolderFirst(dispatcher, digest, name)
+            dispatcher.compile = delegating_misses(dispatcher.compile, name)
+    except AttributeError as error:
+        _warn_about_other_numba(str(error), _UNCACHED)
+        return False
+    return True
+
+
+def _tie_cache_to_folders(dispatcher: Any, digest: str) -> None:
+    """Invalidate the cached code when any kernel source changes, not only its own file.
+
+    numba checks only the timestamp of the function's own file, so it misses changes to inlined functions.
+    """
+    cache_file = dispatcher._cache._cache_file
+    stamps = (repr(dispatcher.targetoptions), digest)
+    cache_file._source_stamp = (cache_file._source_stamp, *stamps)
+    load_index = cache_file._load_index
+
+    def load_known_index() -> Any:
+        """Load the cache index, or return an empty one if it refers to types that no longer exist."""
+        try:
+            return load_index()
+        except (AttributeError, ImportError):
+            return {}
+
+    cache_file._load_index = load_known_index
+
+
+def _enable_cache(dispatcher: Any, digest: str) -> None:
+    """Cache compiled code in numba's default location, or else in a temporary directory if possible.
+
+    numba raises if it can write to neither the source directory nor the user's cache, as in some containers.
+    """
+    if _falls_back(_UNCACHED):
+        return
+    try:
+        dispatcher.enable_caching()
+    except RuntimeError:
+        if not _cache_in_temporary_folder():
+            return
+        dispatcher.enable_caching()
+    # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
+    dispatcher._cache._guard_against_spurious_io_errors = _without_cache
+    dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)
+    dispatcher._cache._impl.rebuild = _load_compiled
+    _tie_cache_to_folders(dispatcher, digest)
+    _compile_under_lock(dispatcher)
+
+
+def _compile_under_lock(dispatcher: Any) -> None:
+    """Make a disk-caching numba dispatcher compile under a cross-process lock.
+
+    Otherwise each process of a starting job would spend a minute compiling the same kernels. This cannot
+    deadlock, because numba compiles in one thread per process and kernels have no call cycles.
+    """
+    cache, compiler = dispatcher._cache, dispatcher._compiler
+    compile_alone, save = compiler.compile, cache.save_overload
+
+    def compile_or_load(types: Any, return_type: Any) -> Any:
+        with compile_lock(Path(cache._cache_file._index_path)):
+            found = cache.load_overload(types, dispatcher.targetctx)
+            if found is None:
+                found = compile_alone(types, return_type)
+                save(types, found)
+            else:
+                dispatcher.targetctx.insert_user_function(
+                    found.entry_point, found.fndesc, [found.library]
+                )
+        return found
+
+    compiler.compile = compile_or_load
+    # numba would save the result of compile() again, but it is already saved.
+    cache.save_overload = _leave_it
+
+
+def _leave_it(types: Any, compiled: Any) -> None:
+    del types, compiled
+
+
+def _load_overload(cache: Any, signature: Any, target: Any) -> Any:
+    """Load cached code without initializing numba's compiler, which saves half a second per process.
+
+    Kernels do not use numba's runtime, and a cache miss initializes the compiler anyway.
+    """
+    with _without_cache():
+        return cache._load_overload(signature, target)
+
+
+@contextmanager
+def _without_cache() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        _warn_about_failing_cache(str(error))
+
+
+@cache
+def _warn_about_failing_cache(why: str) -> None:
+    logger.warning("cannot cache compiled kernels: %s", why)
+
+
+@cache
+def _cache_in_temporary_folder() -> bool:
+    """Make this process and its children cache in a temporary directory. Return False if there is none."""
+    advice = "set NUMBA_CACHE_DIR to a writable, persistent directory"
+    try:
+        folder = _own_temporary_folder()
+    except OSError:
+        logger.warning(
+            "compiled kernels cannot be cached, so every start recompiles them: %s", advice
+        )
+        return False
+    os.environ["NUMBA_CACHE_DIR"] = str(folder)
+    config: Any = numba.config
+    config.reload_config()
+    logger.warning("compiled kernels are cached in the temporary directory %s: %s", folder, advice)
+    return True
+
+
+def _own_temporary_folder() -> Path:
+    """Return this user's cache directory in the temp folder, or a new one if other users can write to it."""
+    folder = Path(tempfile.gettempdir()) / f"trilith-kernels-{os.getuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    found = folder.lstat()
+    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
+    if is_own and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        return folder
+    return Path(tempfile.mkdtemp(prefix="trilith-kernels-"))
+
+
+class _FolderFirst:
+    """A cache that tries precompiled kernels (base.jit.kernel_folder) before numba's regular cache.
+
+    The regular cache is opened only on a miss, so a process that finds all its kernels writes nothing, and
+    importing a kernel touches no file.
+    Precompiled code runs unchanged alongside code compiled for this CPU. numba calls this under its compiler
+    lock.
+    """
+
+    def __init__(self, dispatcher: Any, digest: str, name: str) -> None:
+        self._dispatcher, self._digest, self._name = dispatcher, digest, name
+        self._usual = dispatcher._cache  # until it is opened, one that holds nothing
+        self._is_open = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._usual, name)
+
+    def load_overload(self, signature: Any, target: Any) -> Any:
+        folder, types = folder_in_use(), _spelled(signature)
+        code = None if folder is None else folder.read(self._name, types)
+        if folder is not None and code is not None:
+            try:
+                parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
+                return _load_compiled(target, parts)
+            except (AttributeError, ImportError, TypeError) as error:
+                folder.missed(
+                    self._name, types, f"cannot be loaded by this numba version ({error})"
+                )
+        if not self._is_open:
+            self._is_open = True
+            self._open_usual(folder)
+        found = self._usual.load_overload(signature, target)
+        if found is None and isinstance(self._usual, _core.caching.FunctionCache):
+            report_miss()
+        return found
+
+    def _open_usual(self, folder: KernelFolder | None) -> None:
+        dispatcher = self._dispatcher
+        try:
+            dispatcher._cache = copy(self._usual)  # what fails halfway spoils the copy
+            _enable_cache(dispatcher, self._digest)
+            self._usual = dispatcher._cache
+            if isinstance(folder, WritableKernelFolder):
+                self._offer_to(folder, self._usual._cache_file)
+        except AttributeError as error:
+            _warn_about_other_numba(str(error), _UNCACHED)
+        finally:
+            dispatcher._cache = self
+
+    def _offer_to(self, folder: WritableKernelFolder, cache_file: Any) -> None:
+        """Copy each compiled kernel to `folder` whenever numba loads it from its cache or saves it there."""
+        load, save, dumps = cache_file.load, cache_file.save, _core.serialize.dumps
+
+        def offered(key: Any, parts: Any) -> Any:
+            if parts is not None:
+                signature, (_, cpu, _), *_ = key
+                folder.offer(self._name, _spelled(signature), dumps(parts), cpu)
+            return parts
+
+        cache_file.load = lambda key: offered(key, load(key))
+        cache_file.save = lambda key, parts: save(key, offered(key, parts))
+
+
+def _spelled(signature: Any) -> str:
+    return ", ".join(map(str, signature))
+
+
+def _load_compiled(target: Any, parts: tuple[Any, ...]) -> Any:
+    """Return numba's CompileResult for the `parts` that its cache stores for one signature.
+
+    This skips parsing the LLVM IR, which would take most of the time. numba stores the IR beside the machine
+    code, but needs it only to compile another kernel that calls this one.
+    """
+    rebuild = partial(_core.compiler.CompileResult._rebuild, target)
+    if _falls_back(_SLOW_LOADING):
+        return rebuild(*parts)
+    try:
+        (name, kind, (machine_code, bitcode)), description, *others = parts
+        # numba would find the entry point's name in the IR.
+        target.codegen()._engine._defined_symbols.add(description.llvm_cpython_wrapper_name)
+    except (AttributeError, TypeError, ValueError) as error:
+        _warn_about_other_numba(type(error).__name__, _SLOW_LOADING)
+        return rebuild(*parts)
+    compiled = rebuild((name, kind, (machine_code, _no_bitcode())), description, *others)
+    compiled.library._get_module_for_linking = cache(partial(llvm.parse_bitcode, bitcode))
+    return compiled
+
+
+@cache
+def _no_bitcode() -> bytes:
+    return bytes(llvm.parse_assembly("").as_bitcode())
+
+
+class Helper:
+    """A function that is compiled into the kernels that call it. Python can call it too, as tests do.
+
+    numba optimizes each `njit` function, generates its machine code and wraps it for Python and C, once for
+    each constant that it is called with. A kernel needs only the IR, so a helper is compiled to nothing else.
+    """
+
+    def __init__(self, fn: Callable[..., Any], options: dict[str, Any]) -> None:
+        update_wrapper(self, fn)
+        self.py_func, self._options = fn, options
+        self._signatures: dict[tuple[Any, ...], Any] = {}
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._dispatcher(*args, **kwargs)
+
+    @cached_property
+    def _dispatcher(self) -> Any:
+        njit: Any = numba.njit
+        return njit(**self._options)(self.py_func)
+
+    @cached_property
+    def _numba_type_(self) -> Any:
+        """The type that numba gives this object if a kernel refers to it."""
+        if _falls_back(_SLOW_COMPILING):
+            return self._dispatcher._numba_type_
+        # numba offers a template plain types first, and constants only if that fails.
+        members = {"key": self, "generic": lambda _, args, named: self._typed(args, named)}
+        base = _core.typing.templates.AbstractTemplate
+        return _core.types.Function(type(self.py_func.__name__, (base,), members))
+
+    def _typed(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Return the signature of a call with these argument types. Compile the function if they are new."""
+        parameters = signature(self.py_func)
+        types = parameters.bind(*args, **named).args
+        if types not in self._signatures:
+            self._signatures[types] = self._compile(types).replace(pysig=parameters)
+        return self._signatures[types]
+
+    def _compile(self, types: tuple[Any, ...]) -> Any:
+        cpu = _core.registry.cpu_target
+        flags, target = _core.compiler.Flags(), cpu.target_context
+        cpu.options.parse_as_flags(flags, {**self._options, "nopython": True})
+        flags.no_compile = flags.no_cpython_wrapper = flags.no_cfunc_wrapper = True
+        library = _library_class()(target.codegen(), self.py_func.__qualname__)
+        compiled = _core.compiler.compile_extra(
+            cpu.typing_context, target, self.py_func, types, None, flags, {}, library=library
+        )
+        target.insert_user_function(self, compiled.fndesc, [library])
+        return compiled.signature
+
+
+@cache
+def _library_class() -> Any:
+    class LinkedLibrary(_core.codegen.JITCodeLibrary):  # type: ignore[misc]
+        """IR that is only linked into kernels, which optimize it and generate its machine code."""
+
+        def _optimize_final_module(self) -> None:
+            pass
+
+        def _finalize_final_module(self) -> None:
+            self._finalized = True
+
+    return LinkedLibrary
