@@ -5,12 +5,18 @@ from __future__ import annotations
 import os
 import re
 import signal
+import ssl
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from urllib.request import urlopen
 
+import grpc
 import psutil
 import pytest
+from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as otlp
+from opentelemetry.proto.collector.trace.v1 import trace_service_pb2_grpc as otlp_grpc
 
+from tests.certificates import Authority
 from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
@@ -19,7 +25,9 @@ from tests.e2e.serving import serving
 from tests.e2e.tiers import learn_base, over_base, write_weekly
 from tests.ports import free_port
 from tests.processes import is_running, wait_until_gone
+from tests.web import Web
 from trilith.base.clock import SystemClock
+from trilith.base.rpc.tls import Tls
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
@@ -101,6 +109,79 @@ def test_a_killed_child_is_replaced_on_its_port_with_the_promoted_model(start, t
         assert model_at(target) == "small"
     assert process.end(signal.SIGTERM)[0] == 0
     assert not is_running(child)
+
+
+@pytest.fixture
+def collector():
+    """Run an OpenTelemetry collector. Yield its URL and the names of the spans that it receives."""
+    names = []
+
+    class Collector(otlp_grpc.TraceServiceServicer):
+        def Export(self, request, _context):  # noqa: N802
+            scopes = (scope for one in request.resource_spans for scope in one.scope_spans)
+            names.extend(span.name for scope in scopes for span in scope.spans)
+            return otlp.ExportTraceServiceResponse()
+
+    server = grpc.server(ThreadPoolExecutor(1))
+    otlp_grpc.add_TraceServiceServicer_to_server(Collector(), server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    yield f"http://127.0.0.1:{port}", names
+    server.stop(None).wait()
+
+
+def install_certificate(folder, name):
+    """Install a certificate of a new authority, and return the authority's file.
+
+    The files keep their size and time, so only a forced reload notices the change.
+    """
+    authority = Authority(folder, name)
+    for file in authority.sign("new"):
+        installed = file.with_stem("server")
+        installed.write_bytes(file.read_bytes().ljust(4_096, b"\n"))
+        os.utime(installed, ns=(0, 0))
+    return authority.cert
+
+
+def test_the_child_recommends_over_tls_reloads_on_sighup_and_exports_traces(
+    start, tmp_path, collector, monkeypatch
+) -> None:
+    monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "600000")  # spans are exported only at exit
+    (endpoint, spans), http = collector, f"127.0.0.1:{free_port()}"
+    serve = {
+        "listen": "127.0.0.1:0",
+        "http": http,
+        "tls": {"cert": "server.pem", "key": "server.key"},
+        "recommend": {"item": "item"},
+    }
+    first = install_certificate(tmp_path, "first")
+    job = write_job(tmp_path, serve=serve, tracing={"endpoint": endpoint, "share": 1})
+    process, admin, target = served(start, job)
+    with admin:
+        assert ready_replica(admin).serving_pid in family_of(process)
+
+    def over_grpc(ca):
+        with PredictClient(target, timeout_s=DEADLINE_S, tls=Tls(ca=ca)) as client:
+            return client.recommend({"user_id": 1}, k=3).items
+
+    def over_http(ca):
+        web = Web(f"https://{http}", ssl.create_default_context(cafile=ca))
+        return web.ask("/v1/recommend", {"context": {"user_id": 1}, "k": 3}).body["items"]
+
+    def is_trusted_by(ca):
+        try:
+            return len(over_http(ca)) == 3
+        except ssl.SSLCertVerificationError:
+            return False
+
+    until(lambda: len(over_grpc(first)) == 3, "the child has the items")
+    second = install_certificate(tmp_path, "second")
+    assert (is_trusted_by(first), is_trusted_by(second)) == (True, False)
+    os.kill(process.pid, signal.SIGHUP)
+    until(lambda: is_trusted_by(second), "the child has reloaded its certificate")
+    assert len(over_grpc(second)) == 3
+    assert process.end(signal.SIGTERM)[0] == 0
+    assert "trilith.serving.v1.Predict/Recommend" in spans
 
 
 def test_threads_serve_if_the_child_cannot_start(tmp_path, monkeypatch, caplog) -> None:
