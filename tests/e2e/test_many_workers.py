@@ -7,11 +7,15 @@ import threading
 import numpy as np
 import pytest
 
+from tests.e2e.jobs import job_text, write_job
+from tests.e2e.logged_statistics import write_logged
 from tests.worker.counted import FIRST_S, Page, Stream
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.tools.report.outcome import outcome
 from trilith.worker.enrichment import EnrichingLearner
@@ -96,6 +100,34 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
     samples = {one.name: one.samples for one in JobMetrics(lambda: snapshot).collect()}
     assert samples["trilith_training_event_time_spread_seconds"][0].value > 0
     assert len(samples["trilith_training_gradient_delay_batches"]) == 1
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("layout", ["separate", "packed", "packed by another model"])
+def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
+    names = resolve(parse_job(job_text(statistics="auto"))).examples.features.statistics.names
+    logged = ["another statistic", *reversed(names)] if "another" in layout else names
+    sections, values = write_logged(tmp_path / "log", logged, 3_000, 3, packed="packed" in layout)
+    job = write_job(
+        tmp_path,
+        **sections,
+        statistics="auto",
+        label={"column": "click"},
+        guard={"columns": {"record": {"min": 0}}},
+        train={"batch_size": 64, "workers": 3, "shards": 2},
+    )
+    plan = resolve(load_job(job))
+    found, workers = np.full((3_000, len(names)), np.nan, np.float32), set()
+
+    def on_batch(records, batch, _predictions):
+        numbers = records.columns.column("record").to_numpy()
+        found[numbers] = plan.examples.features.statistics.within(batch.dense)
+        workers.add(threading.get_ident())
+
+    trained(plan, on_batch)
+    assert len(workers) == 3
+    assert np.array_equal(found[1::2], values[1::2, [logged.index(name) for name in names]])
+    assert np.isfinite(found[2::2]).all()  # the workers fill in the other records
 
 
 @pytest.mark.system

@@ -23,7 +23,8 @@ import trilith
 from tests.api.clicks import IDS, clicks, model_of
 from tests.conditions import until
 from tests.e2e import shop
-from tests.e2e.jobs import write_job
+from tests.e2e.jobs import job_text, write_job
+from tests.e2e.logged_statistics import write_logged
 from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
 from tests.more import more
 from tests.ray_cluster import NUM_CPUS
@@ -42,7 +43,7 @@ from trilith.cluster.fleet.ray.connect import connected
 from trilith.cluster.fleet.ray.launch import running, stopping
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.errors import UnusableDataError
-from trilith.job import load_job
+from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.operator_sections import ResourcesSection
 from trilith.job.planner import resolve
@@ -320,14 +321,19 @@ def test_a_saved_model_is_served_with_its_own_predictions(
 
 
 def test_a_replay_with_delayed_labels_ends_where_one_process_does(cluster, tmp_path):
+    """Half the records carry statistics: packed for the cluster, and in separate columns for the process."""
     label = {"column": "click", "delay": "2s"}
     sections = {"label": label, "statistics": "auto", "train": IN_BATCHES}
-    job = small(tmp_path, ProcessCounts(shards=1, workers=1), **sections)
-    with LocalRun(
-        resolve(load_job(job.file), store=str(tmp_path / "here")), clock=SystemClock(), serve=False
-    ) as here:
+    names = resolve(parse_job(job_text(**sections))).examples.features.statistics.names
+
+    def job_on(log: str) -> JobText:
+        source, _ = write_logged(tmp_path / log, names, 10_000, 2, packed=log == "packed")
+        return small(tmp_path, ProcessCounts(shards=1, workers=1), **sections, **source)
+
+    plan = resolve(load_job(job_on("separate").file), store=str(tmp_path / "here"))
+    with LocalRun(plan, clock=SystemClock(), serve=False) as here:
         expected, digest = here.run(), here.digest()
-    with on(cluster, job) as run:
+    with on(cluster, job_on("packed")) as run:
         run.follow(threading.Event(), lambda _: None)
         outcome = run.finish(digest=True)
     assert (outcome.digest, outcome.progress.log_loss) == (digest, expected.log_loss)
