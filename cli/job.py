@@ -137,6 +137,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         status_page_facts,
         store_facts,
         table_facts,
+        trains_per_example,
         unique_facts,
     )
 
@@ -144,8 +145,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
     train, serve = plan.train, plan.serve
-    by_example = train.grain == "example" or (train.grain == "auto" and len(plan.shards) == 1)
-    grain = "example by example" if by_example else f"batches of {train.batch_size:,}"
+    grain = "example by example" if trains_per_example(plan) else f"batches of {train.batch_size:,}"
     line(
         plan.name,
         f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "

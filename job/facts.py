@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 _WORD_BYTES = 4
+# The index of a table that trains per example has 4 rows in each line of 64 bytes (ADR 0102).
+_SPARSE_INDEX_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class FeatureFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """The summary of one embedding table on one shard. `bytes_per_million` is the memory per million rows."""
+    """The summary of one embedding table on one shard. `bytes_per_million` holds for its first million rows."""
 
     name: str
     features: tuple[str, ...]
@@ -79,11 +81,18 @@ def feature_facts(plan: Plan) -> list[FeatureFacts]:
     return [_feature_facts(feature, policies) for feature in features]
 
 
+def trains_per_example(plan: Plan) -> bool:
+    """Return whether the job updates its model after each example when it runs in one process."""
+    grain = plan.train.grain
+    return grain == "example" or (grain == "auto" and len(plan.shards) == 1)
+
+
 def table_facts(plan: Plan) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
-    return [_table_facts(table, members[table.name]) for table in tables]
+    is_sparse = trains_per_example(plan)
+    return [_table_facts(table, members[table.name], is_sparse=is_sparse) for table in tables]
 
 
 def names_facts(plan: Plan) -> str:
@@ -245,7 +254,19 @@ def _describe_admission(policy: SlotPolicy) -> str:
             return ""
 
 
-def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
+def _sparse_index_bytes(table: TableSpec) -> float:
+    """Return the bytes per row of a sparse index, for a table's first million rows."""
+    if table.capacity_rows is None:
+        return _SPARSE_INDEX_BYTES
+    # The index cannot outgrow the space that is reserved for a full table.
+    reserved = index.index_bytes(table.capacity_rows)[1] * _WORD_BYTES
+    return min(_SPARSE_INDEX_BYTES, reserved / min(table.capacity_rows, 1e6))
+
+
+def _table_facts(
+    table: TableSpec, features: tuple[str, ...], *, is_sparse: bool = False
+) -> TableFacts:
+    index_bytes = _sparse_index_bytes(table) if is_sparse else index.BYTES_PER_ROW
     row_bytes = row_layout(table.width, table.state_width).stride * _WORD_BYTES
     initializer = table.initializer
     capacity = "no row limit"
@@ -257,7 +278,7 @@ def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
         weights=table.width,
         state=table.state_width,
         row_bytes=row_bytes,
-        bytes_per_million=(row_bytes + index.BYTES_PER_ROW) * 1e6,
+        bytes_per_million=(row_bytes + index_bytes) * 1e6,
         optimizer=describe_optimizer(table.rule),
         initializer=(
             "zeros" if initializer.kind == "zeros" else f"{initializer.kind} {initializer.scale:g}"
