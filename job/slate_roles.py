@@ -64,11 +64,8 @@ def shown_feature(
 
 def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRoles | None:
     """Infer the item, context and user features from a stored model's count features, or return None."""
-    ids = [
-        dict(one.settings).get("ids", "").split(", ")
-        for one in learned.description.features or ()
-        if one.kind == Statistic.kind
-    ]
+    stored = [one for one in learned.description.features or () if one.kind == Statistic.kind]
+    ids = [dict(one.settings).get("ids", "").split(", ") for one in stored]
     if not ids:
         return None
     pairs = [one for one in ids if len(one) > 1]
@@ -78,6 +75,9 @@ def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRo
     who = next((one[0] for one in ids if len(one) == 1 and one[0] in shared), None)
     if not pairs:
         items = dict.fromkeys(one[0] for one in ids if one[0] in known)
+        # With slates, the statistics include their size, and items have ranks. The user has none.
+        if [""] in ids and not any(one.name.endswith(" rank") for one in stored):
+            return SlateRoles((), tuple(items), next(iter(items), None))
     return SlateRoles(tuple(items), tuple(shared), who if who in known else None)
 
 
@@ -131,13 +131,16 @@ def _observed_roles(
         )[order]
         differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
         (shown if differ else shared_ids)[one.name] = len(np.unique(ids[ids != MISSING_IDENTITY]))
+    # Slates with one candidate do not show which features vary.
+    if not shown and (configured := _configured_roles(job, known)):
+        return configured
     who = max(shared_ids, key=shared_ids.__getitem__, default=None)
     items = sorted(shown, key=lambda name: -shown[name])
     return SlateRoles(tuple(items), tuple(shared_ids), who)
 
 
 def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles | None:
-    """Identify the item features from serve.impressions.item, for a stream that has no records yet."""
+    """Identify the item features from serve.impressions.item, if the stream does not show them yet."""
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
     items = tuple(one.name for one in known if item in one.columns)

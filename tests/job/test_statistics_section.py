@@ -5,14 +5,20 @@ from __future__ import annotations
 from itertools import chain, combinations
 from typing import TYPE_CHECKING, Any
 
+import pyarrow as pa
 import pytest
 
 from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.serving import serving
+from tests.e2e.test_closed_loop import LOOP
+from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.open_source import NoSource
+from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
+from trilith.ps.store.description import describe
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -91,3 +97,42 @@ def test_a_job_learns_from_mean_ratings_and_requests_carry_none(tmp_path: Path) 
         until(lambda: run.progress().examples == 594, "six records are no examples")
         liked, not_liked = client.predict({"user": 3}, [{"film": 4}, {"film": 0}]).probabilities
         assert liked > 0.6 > 0.4 > not_liked
+
+
+def loop_on(folder: Path, slate_size: int, **changes: Any) -> Plan:
+    """Resolve a closed loop whose stream has 12 slates of this size, or no records if the size is 0."""
+    folder.mkdir()
+    rows = [
+        {"request_id": f"r{slate}", "user_id": slate, "item_id": at, "brand_id": at % 2}
+        | {"click": 0, "event_ts_us": 1_700_000_000_000_000}
+        for slate in range(12)
+        for at in range(slate_size)
+    ]
+    if rows:
+        with writer(folder / "events" / "examples") as log:
+            log.append(pa.RecordBatch.from_pylist(rows))
+    features = [
+        {"name": name, "kind": "categorical", "column": f"{name}_id"}
+        for name in ("user", "item", "brand")
+    ]
+    job = write_job(folder, **{**LOOP, **changes}, features=features, statistics="auto")
+    return resolve(load_job(job), source=None if rows else NoSource())
+
+
+def inputs_of(plan: Plan) -> list[str]:
+    return list(plan.examples.features.statistics.names)
+
+
+@pytest.mark.parametrize("slate_size", [0, 1, 3])
+@pytest.mark.parametrize("changes", [{}, {"serve": None}], ids=["with impressions", "without"])
+def test_a_restart_keeps_the_inputs_of_its_checkpoint(tmp_path, slate_size, changes) -> None:
+    first = loop_on(tmp_path / "first", slate_size, **changes)
+    later = loop_on(tmp_path / "later", 0 if slate_size == 3 else 3, **changes)
+    assert inputs_of(later) != inputs_of(first)
+    assert inputs_of(later.fitted(TrainedModel(describe(first.shards)))) == inputs_of(first)
+
+
+def test_first_requests_with_one_candidate_do_not_remove_the_item_statistics(tmp_path) -> None:
+    inputs = inputs_of(loop_on(tmp_path / "single", 1))
+    assert "item click rate 1h" in inputs
+    assert inputs == inputs_of(loop_on(tmp_path / "empty", 0))
