@@ -134,13 +134,15 @@ class Stream:
         return pa.record_batch({**columns, "event_ts_us": np.arange(first, first + count)})
 
 
-def wait_ready(client: PredictClient) -> None:
-    """Kernels may have to be compiled first."""
+def wait_ready(client: PredictClient, process: psutil.Process | None = None) -> None:
+    """Wait until a job serves. Raises RuntimeError if its process has exited, or TimeoutError."""
     end_s = time.perf_counter() + _START_S
     while time.perf_counter() < end_s:
         with contextlib.suppress(PredictError):
             if client.get_model().ready:
                 return
+        if process is not None and process.status() == psutil.STATUS_ZOMBIE:
+            raise RuntimeError("the job has exited; see its message above")
         time.sleep(0.1)
     raise TimeoutError(f"the job is not ready after {_START_S:g} s")
 
@@ -308,7 +310,7 @@ def site(kind: str, sync_interval: str | None) -> Iterator[Site]:
             source = {"format": "kafka", "servers": servers, "topic": _STREAM, "payload": "arrow"}
         serve, events, process = stack.enter_context(job(folder, source, sync_interval))
         client = stack.enter_context(PredictClient(serve, timeout_s=_STILL_S))
-        wait_ready(client)
+        wait_ready(client, process)
         feeder: Feeder = (
             KafkaFeeder(source["servers"])
             if kind == "kafka"
