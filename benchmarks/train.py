@@ -230,7 +230,7 @@ def run_ours(
     )
     begin = time.perf_counter()
     stream = reader.read(source.partitions(), (), stop=records)
-    prepared = prepare(stream, examples, SystemClock(), batch_size)
+    prepared = prepare(stream, examples, SystemClock(), lambda _: batch_size)
     by_example = isinstance(learner, ExampleLearner)
     layout = examples.features.layout
     for ready in without_lookups(prepared) if by_example else with_lookups(prepared, layout):

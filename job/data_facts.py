@@ -21,6 +21,7 @@ from trilith.model.features import FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.ps.stream import title_of
+from trilith.worker.stream.batching import Sizes
 from trilith.worker.stream.preparation import exploded, prepare, with_corrected_times
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.usability import Usability
@@ -164,7 +165,7 @@ def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroB
         columns=source_columns(plan.examples, plan.train),
         batch_size=SAMPLE_RECORDS,
         max_jump_us=None if max_jump_s is None else round(max_jump_s * _US),
-        sizes=None if explode is None else explode.sizes,
+        sizes=None if explode is None else Sizes(explode.sizes),
     )
     return reader.read([partition], [{partition: begin}], place=begin, stop=end)
 

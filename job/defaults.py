@@ -188,13 +188,6 @@ class Defaults:
         in_steps = self._model.has_layers or (train.grain == "batch" and self._model.by_example)
         return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
 
-    @property
-    def grows(self) -> bool:
-        """Whether the batch size grows as training proceeds."""
-        settings = self.job.settings
-        is_open = not settings.train.batch_size and not self.loss.heads
-        return is_open and self._model.has_layers and settings.statistics is not None
-
     def _by_model(self) -> Optimizer:
         if not self._model.predicts:
             return Sgd(learning_rate=1.0)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.job.batch_growth import growth_of
 from trilith.job.data_notes.notes import data_notes
 from trilith.job.defaults import BY_EXAMPLE, Defaults
 from trilith.job.definition import definition_of
@@ -126,7 +127,13 @@ def resolve(
         )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
-    train = replace(train, grain=model.grain, metrics=replace(train.metrics, shown=shown))
+    is_one_thread = spread is None and n_shards == train.workers == 1 and train.delay is None
+    train = replace(
+        train,
+        grain=model.grain,
+        growth=growth_of(job, model, is_one_thread=is_one_thread and base is None),
+        metrics=replace(train.metrics, shown=shown),
+    )
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
 

@@ -90,10 +90,11 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
             "replay out",
         )
     share: Any = train.replay
+    sources = {"history": stages and stages.history, "live": source}
     return replace(
         train,
         batch_size=Defaults(job).batch_size,
-        grows=Defaults(job).grows,
+        padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
         predicts=job.settings.model.predicts,
         grain=train.grain or "batch",
         passes=train.passes if stages is None else stages.passes,

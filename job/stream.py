@@ -21,11 +21,12 @@ from trilith.ingest.sources.passes import (
 )
 from trilith.ingest.sources.staged import source_of
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
+from trilith.job.batch_growth import batch_sizes
 from trilith.job.plan import source_columns
 from trilith.job.resolve_delay import waiting_folder
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import oldest
-from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.batching import Sizes, batches_at_once
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
@@ -44,14 +45,15 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.store.manifest import Skips
-    from trilith.ps.stream import Positions, Span
+    from trilith.ps.stream import Positions, Span, Stage
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
 
 _US = 1_000_000
-# With growing batches: log2 of the examples before the first doubling, and the number of doublings.
-_GROWS_AFTER, _MOST_DOUBLINGS = 19, 3
+# The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With several workers
+# it is larger, because their batches must start small, and the shards count offsets to tell how young a model is.
+_PADDING, _PADDING_IF_ALIGNED = 1 / 256, 1 / 4
 
 
 def open_stream(
@@ -80,9 +82,9 @@ def open_stream(
         windows=windows,
         unread=unread,
     ):
-        at_once = plan.train.batch_size if _splits_freely(plan) else None
+        size_at = batch_sizes(plan, len(states)) if _splits_freely(plan, stage) else None
         delay = None if number else plan.train.delay
-        prepared = prepare(stream, plan.examples, clock, at_once, plan.train.unique, delay)
+        prepared = prepare(stream, plan.examples, clock, size_at, plan.train.unique, delay)
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
         if plan.train.replay is not None:
@@ -120,7 +122,16 @@ def passes(
     if plan.train.delay is None:
         _check_none_wait(plan, partitions, at)
     for number in range(1 if stage == "live" else plan.train.passes):
-        reader = _reader(plan, source, number, plan.train.batch_size, is_over, unread, windows)
+        reader = _reader(
+            plan,
+            source,
+            number,
+            batch_sizes(plan, len(states)),
+            is_over,
+            unread,
+            windows,
+            stage=stage,
+        )
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)
         stream = reader.read(
             [name_in_pass(name, number) for name in partitions],
@@ -136,15 +147,20 @@ def _reader(
     plan: Plan,
     source: Source,
     number: int,
-    batch_size: int,
+    size_at: Callable[[int], int],
     is_over: Callable[[], bool],
     unread: ReadFailures | None = None,
     windows: Windows | None = None,
     *,
+    stage: Stage | None = None,
     keeps_slates: bool = True,
 ) -> StreamReader:
-    train, explode = plan.train, plan.examples.explode
-    features = plan.examples.features
+    train, explode, features = plan.train, plan.examples.explode, plan.examples.features
+    batch_size = size_at(0)
+    sizes = None if explode is None else Sizes(explode.sizes)
+    if _is_padded(plan, stage):
+        padding = _PADDING if windows is None else _PADDING_IF_ALIGNED
+        sizes = (sizes or Sizes())._replace(of_skipped=padding)
     make: Callable[..., StreamReader] = StreamReader
     # Later passes are not scored, and know every label.
     if train.delay is not None and not number:
@@ -156,12 +172,12 @@ def _reader(
         columns=source_columns(plan.examples, train),
         batch_size=batch_size,
         max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
-        sizes=None if explode is None else explode.sizes,
-        at_once=batches_at_once(batch_size) if _splits_freely(plan) else 1,
+        sizes=sizes,
+        at_once=batches_at_once(batch_size) if _splits_freely(plan, stage) else 1,
         is_over=is_over,
         on_broken=None if unread is None else unread.record,
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
-        size_at=partial(_grown, batch_size) if train.grows else None,
+        size_at=size_at,
         windows=windows,
         pass_number=number,
     )
@@ -189,15 +205,16 @@ def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
     return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
 
 
-def _splits_freely(plan: Plan) -> bool:
-    """Return whether several batches may be prepared as one, and split afterwards at any record."""
+def _is_padded(plan: Plan, stage: Stage | None) -> bool:
+    return (stage or "live") in plan.train.padded
+
+
+def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
+    """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
-    return not (features.is_live or features.slate_columns or plan.train.delay)
-
-
-def _grown(batch_size: int, place: int) -> int:
-    """Return the batch size after `place` records. It doubles whenever the number of records has doubled."""
-    return batch_size << min((place >> _GROWS_AFTER).bit_length(), _MOST_DOUBLINGS)
+    return not (
+        features.is_live or features.slate_columns or plan.train.delay or _is_padded(plan, stage)
+    )
 
 
 def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
@@ -206,7 +223,7 @@ def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
     source, _ = source_of(plan.source, [name_in_source(span.partition)])
     # Do not wait for records that have been deleted.
     stream = _reader(
-        plan, source, number, DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
+        plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
     skipped = drop_skipped(stream, skips_in_pass(skips, number))
     batches = [each.batch for each in prepare(skipped, plan.examples, clock)]

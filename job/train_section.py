@@ -7,6 +7,7 @@ from trilith.base.section import Count, Duration, Text, bounded, key, section, w
 from trilith.model.label_delay import LabelDelay
 from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
+from trilith.worker.stream.batching import Growth
 from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.waiting_folder import WaitingFolder
@@ -18,8 +19,10 @@ class TrainSection:
 
     # How far behind the event clock an example may be before it is reported as late. None means no limit.
     lateness_s: float | None = None
-    # Whether the batch size grows with the stream, as each example then changes the model less.
-    grows: bool = False
+    # How the batch size grows with the stream. None means that it is fixed.
+    growth: Growth | None = None
+    # The stages ("history", "live") whose source reserves a range of offsets for each message.
+    padded: tuple[str, ...] = ()
     # False for the exactness probe, which only counts: it needs no delay compensation and has no real loss.
     predicts: bool = False
     # How to recognize duplicate events. None means that the stream has no duplicates.
@@ -41,7 +44,7 @@ class TrainSection:
     batch_size: Annotated[int, written_as(Annotated[int, bounded(gt=0, le=1 << 20)] | None)] = key(
         "Examples per batch. With per-example updates, this is the number of examples between two "
         "writes to the shard. A record with `explode` is never split, so it may exceed this size. "
-        "null: a default for the model.",
+        "null: a default for the model, which may grow in long streams.",
         256,
         default=None,
     )

@@ -6,6 +6,7 @@ import json
 import threading
 from typing import TYPE_CHECKING, Any
 
+import pyarrow as pa
 import pytest
 
 from tests.cluster.fleet.local.operated import result
@@ -74,6 +75,40 @@ def test_the_same_records_from_anywhere_give_the_same_model(
             found.append(result(run, run.run()))
     assert found[0]["examples"] == 5_000
     assert found[0] == found[1] == found[2]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("train", "most_batches"),
+    [({}, 3), ({"metrics": {"impression": "user_id"}}, 3), ({"workers": 2}, 200)],
+    ids=["plain", "slates", "workers"],
+)
+def test_small_arrow_messages_make_few_batches(
+    tmp_path: Path, servers: str, train: dict[str, Any], most_batches: int
+) -> None:
+    topic, records = f"arrow-{'-'.join(train)}", clicks(1_000)
+    make_topic(servers, topic, 2)
+    messages = []
+    for begin in range(0, 1_000, 20):
+        rows, out = pa.RecordBatch.from_pylist(records[begin : begin + 20]), pa.BufferOutputStream()
+        with pa.ipc.new_stream(out, rows.schema) as stream:
+            stream.write_batch(rows)
+        messages.append(out.getvalue().to_pybytes())
+    for partition in range(2):
+        produce(servers, topic, messages[partition::2], partition)
+    source = {"format": "kafka", "servers": servers, "topic": topic, "payload": "arrow"}
+    job = write_job(tmp_path, source=source, event_time=TIMED, label=LABEL, train=train)
+    sizes = []
+    with LocalRun(
+        resolve(load_job(job)),
+        clock=ManualClock(),
+        serve=False,
+        on_batch=lambda _records, batch, _probabilities: sizes.append(batch.size),
+    ) as run:
+        assert run.run().examples == 1_000
+    # Each of the 50 messages reserves 4,096 offsets, which would be four batches.
+    assert sum(sizes) == 1_000
+    assert len(sizes) <= most_batches
 
 
 @pytest.mark.system

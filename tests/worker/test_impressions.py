@@ -29,7 +29,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.stages import Stages
-from trilith.worker.stream.batching import batches
+from trilith.worker.stream.batching import Sizes, batches
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare
 
@@ -76,7 +76,7 @@ def test_a_batch_has_as_many_whole_records_as_fit(
     records: list[Prices] = [[1.0] * count for count in counts]
     edges = [0, *sorted(cut % (len(records) + 1) for cut in cuts), len(records)]
     pieces = (piece(a, records[a:b]) for a, b in itertools.pairwise(edges))
-    found = list(batches(pieces, 0, batch_size, stop, EXPLODE.sizes))
+    found = list(batches(pieces, 0, lambda _: batch_size, stop, Sizes(EXPLODE.sizes)))
     end = len(records) if stop is None else min(stop, len(records))
     # One that is empty, or too long to be used, counts as one.
     weights = [count if 0 < count <= EXPLODE.max_items else 1 for count in counts]
@@ -91,7 +91,11 @@ def test_a_batch_has_as_many_whole_records_as_fit(
     # Whoever goes on after any of them has the same ones.
     for number, (begin, _) in enumerate(expected):
         rest = batches(
-            iter([piece(begin, records[begin:])]), begin, batch_size, stop, EXPLODE.sizes
+            iter([piece(begin, records[begin:])]),
+            begin,
+            lambda _: batch_size,
+            stop,
+            Sizes(EXPLODE.sizes),
         )
         assert [(one.begin, one.end) for one in rest] == expected[number:]
 
@@ -141,7 +145,7 @@ def learned(stream: list[MicroBatch], examples: ExampleSpec) -> tuple[dict[str, 
 def test_lists_teach_the_same_as_a_flat_log() -> None:
     random = np.random.default_rng(7)
     records: list[Prices] = [random.random(4).tolist() for _ in range(60)]
-    stream = list(batches(iter([piece(0, records)]), 0, 32, None, EXPLODE.sizes))
+    stream = list(batches(iter([piece(0, records)]), 0, lambda _: 32, None, Sizes(EXPLODE.sizes)))
     assert {one.end - one.begin for one in stream} == {8, 4}
     found = EXPLODE.explode(piece(0, records).columns)
     flat = MicroBatch(
@@ -151,7 +155,7 @@ def test_lists_teach_the_same_as_a_flat_log() -> None:
     )
     without = replace(EXAMPLES, explode=None)
     rows, predicted = learned(stream, EXAMPLES)
-    same, again = learned(list(batches(iter([flat]), 0, 32)), without)
+    same, again = learned(list(batches(iter([flat]), 0, lambda _: 32)), without)
     assert rows == same
     np.testing.assert_array_equal(np.concatenate(predicted), np.concatenate(again))
 

@@ -74,7 +74,7 @@ def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
         FEATURES, LabelSpec("label", loss=LOSSES[loss]), EventTimeSpec("ts", "us")
     )
     sums = np.zeros((2, 3))
-    for one in prepare([whole], examples, ManualClock(0), BATCH):
+    for one in prepare([whole], examples, ManualClock(0), lambda _: BATCH):
         found = learn(learner, one, layout).probabilities
         assert found is not None
         if one.records.begin > whole.end // 2:

@@ -144,7 +144,7 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
     train = plan.train
     return (
         train.batch_size,
-        train.grows,
+        train.growth,
         train.passes,
         train.max_examples,
         train.max_jump_s,

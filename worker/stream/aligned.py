@@ -17,7 +17,7 @@ from trilith.worker.stream.slates import cuts_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import F64, I64
     from trilith.ps.alignment import Window
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -42,7 +42,7 @@ class Windows(Protocol):
 class BatchingRules:
     """The rules for splitting a stream into batches. `first_tick` is added to every time bucket number.
 
-    times: Returns each row's event time in microseconds. sizes: Returns each row's number of examples.
+    times: Returns each row's event time in microseconds. sizes: See worker.stream.batching.
     size_at: Returns the batch size limit, given the number of records read so far.
     """
 
@@ -104,7 +104,7 @@ class _Buffer:
         self._held: MicroBatch | None = None
         self._ticks: I64 = np.empty(0, np.int64)
         # For each record and for the end: the number of earlier examples, and its slate's first record.
-        self._before: I64 = np.zeros(1, np.int64)
+        self._before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
         self._latest = cutting.first_tick
 
@@ -139,7 +139,7 @@ class _Buffer:
         """Return the time buckets of the 1st, 2nd, 4th, ... buffered example, and the last to fit a batch."""
         fitting = self._fitting(self._size())
         before = self._before[: fitting + 1] - self._before[0]
-        marks = (1 << np.arange(int(before[-1]).bit_length())) - 1
+        marks = (1 << np.arange(max(int(before[-1]), 1).bit_length())) - 1
         ticks = self._ticks[np.searchsorted(before, marks, "right") - 1]
         fits_until = self._ticks[fitting] - 1 if fitting < len(self._ticks) else self._ticks[-1]
         return ticks.tolist(), int(fits_until)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -18,15 +18,35 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import F64, I64
     from trilith.worker.stream.micro_batch import MicroBatch
-
-    # Returns the number of examples that each record becomes, at least 1, as int64[n].
-    Sizes = Callable[[pa.RecordBatch], I64]
 
 # Small batches are read and prepared together, up to this many records, to amortize call overhead. More would
 # add latency for little gain. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _RECORDS_AT_ONCE = 8_192
+
+
+class Sizes(NamedTuple):
+    """How much of a batch each offset of a stream takes, if that is not always one example.
+
+    of_records: Returns the number of examples that each record becomes, at least 1, as int64[n].
+    of_skipped: The size of an offset without a record. Sums of it must be exact, so that batches do not depend on
+        chunk sizes. It must be above 0, which bounds the number of offsets in a batch.
+    """
+
+    of_records: Callable[[pa.RecordBatch], I64] | None = None
+    of_skipped: float = 1.0
+
+
+class Growth(NamedTuple):
+    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled."""
+
+    after: int
+    most_doublings: int
+
+    def size_at(self, batch_size: int, place: int) -> int:
+        """Return the size of the batch that begins after `place` records."""
+        return batch_size << min((place >> self.after).bit_length(), self.most_doublings)
 
 
 def batches_at_once(batch_size: int) -> int:
@@ -37,20 +57,22 @@ def batches_at_once(batch_size: int) -> int:
 def batches(
     pieces: Iterator[MicroBatch | None],
     begin: int,
-    batch_size: int,
+    size_at: Callable[[int], int],
     stop: int | None = None,
     sizes: Sizes | None = None,
     at_once: int = 1,
 ) -> Iterator[MicroBatch]:
     """Yield a stream's records from offset `begin` to `stop` (exclusive) in batches, without gaps.
 
-    A batch holds as many whole records as fit into `batch_size` examples, but at least one. Batches do not
+    A batch holds as many whole records as fit into its size, but at least one. Batches do not
     depend on how the input is chunked. A SourceError is raised after the batch of the records read before it.
 
     pieces: Consecutive chunks of records. None means that the stream is idle, and flushes a partial batch.
-    sizes: Returns each record's number of examples. If None, every record is one example.
-    at_once: If `sizes` is None, how many batches of a chunk may be yielded together for split_every().
+    size_at: Returns the maximum number of examples in the batch that starts at a position.
+    sizes: If None, every offset counts as one example.
+    at_once: If `sizes` is None, how many batches of the first size may be yielded together for split_every().
     """
+    batch_size = size_at(0)
     if batch_size < 1 or begin < 0:
         raise ValueError(
             f"batch_size ({batch_size}) must be above 0, and begin ({begin}) at least 0"
@@ -58,24 +80,28 @@ def batches(
     if stop is not None and begin >= stop:
         return
     parts: list[MicroBatch] = []
-    room = batch_size
+    room = 0.0
     try:
         for piece in pieces:
             if piece is None:
                 if parts:
                     yield joined(parts)
-                    parts, room = [], batch_size
+                    parts = []
                 continue
             before = examples_before(piece, sizes)
             first, rest = piece.begin, piece
             at, last = 0, piece.end - first if stop is None else min(piece.end, stop) - first
             while at < last:
+                if not parts:
+                    room = size = size_at(first + at)
                 upto = min(int(np.searchsorted(before, before[at] + room, "right")) - 1, last)
                 if upto == at and not parts:
                     upto += 1
                 if sizes is None and not parts:
-                    upto = max(upto, at + batch_size * min(at_once, (last - at) // batch_size))
-                room -= int(before[upto] - before[at])
+                    count = min(at_once * batch_size, last - at) // size
+                    if count > 1 and size_at(first + at + (count - 1) * size) == size:
+                        upto = at + count * size
+                room -= float(before[upto] - before[at])
                 if first + upto < piece.end:
                     head, rest = rest.split_at(first + upto)
                 else:
@@ -85,7 +111,7 @@ def batches(
                 at = upto
                 if room <= 0 or at < last or first + at == stop:
                     yield joined(parts)
-                    parts, room = [], batch_size
+                    parts = []
             if first + at == stop:
                 return
     except SourceError:
@@ -149,10 +175,14 @@ def batches_of_slates(
         close_stream(pieces)
 
 
-def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64:
-    """Return the cumulative example count at each record, int64[n + 1]. Unparsed records count as one."""
+def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64 | F64:
+    """Return the cumulative size at each offset, [n + 1]. Unparsed records count as one example."""
+    count = piece.end - piece.begin
     if sizes is None:
-        return np.arange(piece.end - piece.begin + 1)
-    each = np.ones(piece.end - piece.begin, np.int64)
-    each[piece.places - piece.begin] = sizes(piece.columns)
-    return np.append(0, np.cumsum(each))
+        return np.arange(count + 1)
+    each = np.full(count + 1, sizes.of_skipped)
+    each[0], before_first = 0, piece.begin - 1
+    each[[one.place - before_first for one in piece.invalid_records]] = 1
+    of_records = sizes.of_records
+    each[piece.places - before_first] = 1 if of_records is None else of_records(piece.columns)
+    return np.cumsum(each, out=each)

@@ -26,7 +26,7 @@ from trilith.worker.stream.delayed import Arrivals, is_labeled
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.base.clock import Clock
@@ -161,17 +161,18 @@ def prepare(
     stream: Iterable[MicroBatch],
     examples: ExampleSpec,
     clock: Clock,
-    batch_size: int | None = None,
+    size_at: Callable[[int], int] | None = None,
     unique: UniqueEvents | None = None,
     delay: LabelDelay | None = None,
 ) -> Iterator[Prepared]:
     """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
 
-    Micro-batches larger than `batch_size` are prepared at once and then split, which makes small batches much
-    cheaper. Raises model.errors.FeatureError if the records lack a column that the features need.
+    Raises model.errors.FeatureError if the records lack a column that the features need.
+    size_at: Returns the batch size at a position. Larger micro-batches are prepared at once and then split, which
+        makes small batches much cheaper.
     delay: Set if the stream comes from worker.stream.delayed.
     """
-    for prepared in _whole(stream, examples, clock, batch_size, unique, delay):
+    for prepared in _whole(stream, examples, clock, size_at, unique, delay):
         if examples.sampling is not None:
             records, batch, rows = sampled(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
@@ -185,7 +186,7 @@ def _whole(
     stream: Iterable[MicroBatch],
     examples: ExampleSpec,
     clock: Clock,
-    batch_size: int | None,
+    size_at: Callable[[int], int] | None,
     unique: UniqueEvents | None,
     delay: LabelDelay | None,
 ) -> Iterator[Prepared]:
@@ -193,7 +194,7 @@ def _whole(
     for raw in stream:
         if delay is not None:
             yield _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
-        elif batch_size is None or raw.end - raw.begin <= batch_size:
+        elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
             yield _prepared(raw, examples, clock, unique)
         elif (raw.event_ts_us < 0).any():
             # Replacement times depend on the batch, so split first.

@@ -104,7 +104,7 @@ class StreamReader:
         self._windows = windows
         self._cutting = BatchingRules(
             self._times,
-            self._size if slate_keys or sizes else lambda _: batch_size * at_once,
+            self._size_at if slate_keys or sizes else lambda _: batch_size * at_once,
             sizes,
             pass_number * TICKS_PER_PASS,
         )
@@ -196,16 +196,13 @@ class StreamReader:
         if self._windows is not None and limits is None:
             pieces = aligned(pieces, self._windows, self._cutting)
         try:
+            size_at, sizes = self._size_at, self._sizes
             if self._slate_keys is not None or self._cut_at is not None:
-                size_at = self._size
-                yield from batches_of_slates(pieces, size_at, stop, self._sizes, self._cut_at)
+                yield from batches_of_slates(pieces, size_at, stop, sizes, self._cut_at)
                 return
-            yield from batches(pieces, place, self._batch_size, stop, self._sizes, self._at_once)
+            yield from batches(pieces, place, size_at, stop, sizes, self._at_once)
         except SourceError as error:
             failures.append(error)
-
-    def _size(self, place: int) -> int:
-        return self._batch_size if self._slate_keys is None else self._size_at(place)
 
     def _times(self, records: MicroBatch) -> I64:
         clock = self._event_time

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -10,6 +12,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import (
     TIMED,
+    UNTIMED,
     ListSource,
     order_of,
     read,
@@ -18,7 +21,7 @@ from tests.worker.streams import (
     whole,
 )
 from trilith.ingest.errors import SourceError
-from trilith.worker.stream.batching import batches
+from trilith.worker.stream.batching import Growth, Sizes, batches
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.reader import StreamReader
 
@@ -111,6 +114,62 @@ def test_batches_that_come_as_one_are_the_same_once_split(
     assert [contents(part) for part in parts] == [contents(one) for one in read(source, size)]
 
 
+@given(st.integers(0, 60), chunk_sizes, st.integers(1, 4), st.integers(1, 9), st.integers(0, 60))
+def test_growing_batches_depend_only_on_their_position(
+    records: int, chunks: list[int], size: int, at_once: int, begin: int
+) -> None:
+    size_at, begin = partial(Growth(3, 2).size_at, size), min(begin, records)
+    reader = StreamReader(
+        ListSource({"p": records}, chunks),
+        UNTIMED,
+        columns=("value",),
+        batch_size=size,
+        at_once=at_once,
+        size_at=size_at,
+    )
+    found = [
+        part
+        for several in reader.read(["p"], [{"p": begin}], place=begin)
+        for _, part in several.split_every(size_at(several.begin))
+    ]
+    expected = []
+    while begin < records:
+        end = begin + size * (1 if begin < 8 else 2 if begin < 16 else 4)
+        expected.append((begin, min(end, records)))
+        begin = end
+    assert borders(found) == expected
+
+
+class Padded(ListSource):
+    """A source whose `bad` offsets have no record, except for multiples of 5, which are rejected."""
+
+    def chunk(self, partition, begin, end):
+        chunk = super().chunk(partition, begin, end)
+        rejected = [one for one in chunk.rejected if one.offset % 5 == 0]
+        return replace(chunk, rejected=rejected, skipped=len(chunk.rejected) - len(rejected))
+
+
+@given(chunk_sizes, st.frozensets(st.integers(0, 60), min_size=20), st.integers(1, 6))
+def test_padding_takes_a_fraction_of_a_batch_for_any_chunking(
+    chunks: list[int], padding: frozenset[int], size: int
+) -> None:
+    reader = StreamReader(
+        Padded({"p": 61}, chunks, padding),
+        UNTIMED,
+        columns=("value",),
+        batch_size=size,
+        sizes=Sizes(of_skipped=0.25),
+    )
+    expected, begin, used = [], 0, 0.0
+    for offset in range(61):
+        own = 0.25 if offset in padding and offset % 5 else 1
+        if used + own > size:
+            expected.append((begin, offset))
+            begin, used = offset, 0.0
+        used += own
+    assert borders(list(reader.read(["p"], ()))) == [*expected, (begin, 61)]
+
+
 def test_what_was_read_before_an_error_comes_first() -> None:
     source = ListSource({"p": 12}, [4], breaks={"p": 10})
     stream = reader_of(source, 7).read(["p"], ())
@@ -145,7 +204,7 @@ def test_a_stream_that_ends_where_it_begins_is_not_read() -> None:
         reads.append(1)
         yield from ()
 
-    assert list(batches(pieces(), 20, 10, stop=20)) == []
+    assert list(batches(pieces(), 20, lambda _: 10, stop=20)) == []
     assert not reads
     with pytest.raises(ValueError, match=r"batch_size \(0\)"):
-        next(batches(pieces(), 0, 0))
+        next(batches(pieces(), 0, lambda _: 0))

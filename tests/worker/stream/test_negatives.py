@@ -37,7 +37,8 @@ SAMPLED = replace(EXAMPLES, sampling=NegativeSampling(RATE, "weight"))
 
 
 def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> list[Prepared]:
-    return list(prepare(iter(batches), SAMPLED, ManualClock(), batch_size))
+    size_at = None if batch_size is None else lambda _: batch_size
+    return list(prepare(iter(batches), SAMPLED, ManualClock(), size_at))
 
 
 def test_all_positives_and_a_share_of_the_negatives_are_left_and_count_for_all() -> None:

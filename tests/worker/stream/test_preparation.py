@@ -69,7 +69,7 @@ def test_batches_prepared_together_are_those_prepared_alone(
     times = np.where(np.isin(np.arange(30), [*timeless]), NO_TIME, raw.event_ts_us)
     raw = replace(raw, event_ts_us=times)
     alone = [part for _, part in raw.split_every(size)]
-    together = list(prepare([raw], EXAMPLES, ManualClock(5), size))
+    together = list(prepare([raw], EXAMPLES, ManualClock(5), lambda _: size))
     for one, other in zip(together, prepare(alone, EXAMPLES, ManualClock(5)), strict=True):
         whole(one.records)
         assert one.records.places.tolist() == other.records.places.tolist()

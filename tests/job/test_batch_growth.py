@@ -1,0 +1,80 @@
+"""The default batch size grows only if that changes no prediction, or for layers that train on slates."""
+
+import numpy as np
+import pytest
+
+from tests.e2e.jobs import job_text
+from trilith.base.clock import ManualClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import parse_job
+from trilith.job.batch_growth import batch_sizes
+from trilith.job.planner import resolve
+from trilith.job.resolve_runtime import ProcessCounts
+
+USER = {"name": "user", "kind": "categorical", "column": "user_id"}
+SLATES = {"metrics": {"impression": "user_id"}}
+
+
+def plan_of(spread=None, **changes):
+    return resolve(parse_job(job_text(**{"train": None, **changes})), spread=spread)
+
+
+def sizes_of(plan, shards=1):
+    return [batch_sizes(plan, shards)(place) for place in (0, 65_535, 65_536, 131_072, 1 << 30)]
+
+
+@pytest.mark.parametrize("model", ["logistic", "fm"])
+def test_batches_of_ids_grow_to_four_times_their_size(model):
+    plan = plan_of(model={"kind": model})
+    assert sizes_of(plan) == [1_024, 1_024, 2_048, 4_096, 4_096]
+    assert sizes_of(plan, shards=2) == [1_024] * 5
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"train": {"batch_size": 1_024}},
+        {"train": {"grain": "batch"}},
+        {"train": {"shards": 2}},
+        {"train": {"workers": 2}},
+        {"train": {"replay": 0.1}},
+        {"train": SLATES},
+        {"spread": ProcessCounts(), "store": {"url": "s3://bucket/store"}},
+        {"model": {"kind": "deepfm"}},
+        {"model": {"kind": "deepfm"}, "statistics": "auto"},
+        {"statistics": "auto"},
+        {"calibration": {}},
+        {"features": [USER, {"name": "price", "kind": "numeric", "column": "item_id"}]},
+        {"features": [{**USER, "ttl": "1h"}]},
+        {"features": [{**USER, "admission": {"after": 2}}]},
+        {"tables": {"default": {"capacity_rows": 100, "on_full": "evict"}}},
+    ],
+    ids=str,
+)
+def test_batches_are_fixed_if_their_size_affects_predictions(changes):
+    assert len(set(sizes_of(plan_of(**changes)))) == 1
+
+
+def test_batches_of_layers_with_statistics_and_slates_grow_later():
+    plan = plan_of(model={"kind": "deepfm"}, statistics="auto", train=SLATES)
+    assert sizes_of(plan) == sizes_of(plan, shards=2) == [512, 512, 512, 512, 4_096]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("model", ["logistic", "fm"])
+def test_growing_batches_change_no_prediction(model):
+    def predictions(train):
+        found = []
+        source = {"format": "synthetic", "records": 150_000}
+        with LocalRun(
+            plan_of(model={"kind": model}, source=source, train=train),
+            clock=ManualClock(),
+            serve=False,
+            on_batch=lambda _records, _batch, probabilities: found.append(probabilities),
+        ) as run:
+            run.run()
+        return found
+
+    growing, fixed = predictions(None), predictions({"batch_size": 1_024})
+    assert [len(one) for one in growing[:-1]] == [1_024] * 64 + [2_048] * 32 + [4_096] * 4
+    assert np.array_equal(np.concatenate(growing), np.concatenate(fixed))
