@@ -8,10 +8,11 @@ half of the requests get a click. The callers use trilith.Client and share the m
 loop_requests_per_s, loop_vs_alone: Throughput with 4 callers, and relative to the same model without the loop.
 loop_p50_ms, loop_p50_vs_alone: The same for the median latency with one caller.
 
-Requests take priority over training, so training may fall behind at that peak. A steady run at STEADY_PER_S
-therefore follows, for one minute, or ten with --long. It has only STEADY_USERS users, because the model keeps
-counts for each pair of a user and an item, and its growth would hide a leak.
+Requests take priority over training, so training may fall behind at that peak. A steady run therefore
+follows, for one minute, or ten with --long. It has only STEADY_USERS users, because the model keeps counts for
+each pair of a user and an item, and its growth would hide a leak.
 
+steady_requests_per_s: Its rate, which is STEADY_PER_S, or STEADY_SHARE of the peak on a slower machine.
 steady_examples_per_s: The rate at which the job trained on examples.
 steady_p99_ms: The 99th percentile of latency.
 steady_behind_s: The largest backlog of impressions, in seconds of traffic. Label windows account for 2 s.
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     from benchmarks.harness import Figures
 
 USERS, ITEMS, BRANDS, CANDIDATES, CALLERS = 5_000, 2_000, 20, 50, 4
-STEADY_PER_S, STEADY_USERS = 760, 100
+STEADY_PER_S, STEADY_SHARE, STEADY_USERS = 760, 0.85, 100
 # The limit for starting a job, which may compile kernels, and for training on a backlog.
 _DEADLINE_S = 240.0
 
@@ -193,12 +194,12 @@ def peak(loop: ServedJob, alone: ServedJob, seconds: float) -> Figures:
     }
 
 
-def steady(loop: ServedJob, seconds: float) -> Figures:
-    """Send STEADY_PER_S requests a second, and watch the backlog and the memory."""
+def steady(loop: ServedJob, seconds: float, per_s: float) -> Figures:
+    """Send `per_s` requests a second, and watch the backlog and the memory."""
     loop.users = STEADY_USERS
     samples: list[tuple[float, int, int, int]] = []
     with ThreadPoolExecutor(1) as pool:
-        calls = pool.submit(loop.call, seconds, CALLERS, STEADY_PER_S)
+        calls = pool.submit(loop.call, seconds, CALLERS, per_s)
         for number in range(1, 21):
             time.sleep(seconds / 20 * 0.99)
             trained, memory = loop.trained(), loop.memory_bytes()
@@ -231,7 +232,8 @@ def main() -> None:
             with ExitStack() as shorter:
                 alone = ServedJob(folder / "alone", shorter, is_closed=False)
                 figures = medians([peak(loop, alone, round_s) for _ in range(rounds)])
-            figures |= steady(loop, steady_s)
+            per_s = min(STEADY_PER_S, STEADY_SHARE * figures["loop_requests_per_s"])
+            figures |= steady(loop, steady_s, per_s)
             loop.catch_up()
             expected, trained = loop.responses * CANDIDATES, loop.trained()
         notify("comparing impressions with examples …")
