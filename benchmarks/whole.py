@@ -1,8 +1,8 @@
 """Compare whole commands on 10 million examples: `trilith train` and Vowpal Wabbit (VW), with default settings.
 
-    python -m benchmarks.whole [--quick] [--json FILE]      (needs the bench extra, 8 GB of disk and ten minutes)
+    python -m benchmarks.whole [--quick] [--json FILE]      (needs the bench extra, 8 GB of disk and about 15 minutes)
 
-Both train a logistic regression on the 39 fields of benchmarks.train. Times include start-up and are medians of
+Both train a logistic regression on the 39 fields of benchmarks.train. Times include start-up and are medians of three
 alternating rounds. The files are in the page cache.
 
 csv_vs_vw_text: The speed from CSV, relative to VW on its text format.
@@ -60,7 +60,7 @@ def _vw(*arguments: str) -> Pass:
 def main() -> None:
     """Write the logs, and run each command in each round."""
     options = parse_options(__doc__.splitlines()[0], needs=("vowpalwabbit",))
-    records, rounds = (100_000, 1) if options.quick else (10_000_000, 5)
+    records, rounds = (100_000, 1) if options.quick else (10_000_000, 3)
     with tempfile.TemporaryDirectory(prefix="trilith-whole-") as name:
         folder = Path(name)
         notify(f"writing {records:,} examples in three formats")
