@@ -73,6 +73,7 @@ def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
     serves = duty in ("everything", "replica")
     holds_shards, reads = duty in (*_ALONE, "shard"), duty in (*_ALONE, "worker")
     ranks_all_items = duty == "training" and plan.serve.recommend is not None
+    metrics = plan.train.metrics
     tasks: list[tuple[bool, Callable[[], object]]] = [
         (duty != "replica", partial(_warm_up_training, plan, specs, duty)),
         (serves, partial(_warm_up_predictions, plan, specs)),
@@ -80,8 +81,8 @@ def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
         (reads, partial(_extract_first_rows, plan)),
         (serves or ranks_all_items, partial(_warm_up_replica_tables, specs[0])),
         (
-            reads and bool(plan.train.metrics.impressions),
-            partial(_warm_up_metrics, plan.train.metrics),
+            reads and (metrics.has_labels or bool(metrics.impressions)),
+            partial(_warm_up_metrics, metrics),
         ),
         (duty in _ALONE and plan.open_join is not None, _warm_up_joiner),
     ]
@@ -155,12 +156,13 @@ def warm_up_reading(plan: Plan) -> None:
 
 
 def _warm_up_replica_tables(shard: ShardSpec) -> None:
-    """Compile the kernels that add, read and remove a replica's rows."""
+    """Compile the kernels that add, read and remove a replica's rows, and grow its index."""
     from trilith.serving.replica.row_store import TableStore
 
     for spec in shard.tables:
         replica, fids = TableStore(spec, seed=0), synthetic_fids(spec)[:1]
         replica.upsert(fids, np.zeros((1, spec.width), np.float32), np.zeros(1, np.uint32))
+        replica.reserve_rows(_ROWS * _ROWS)
         replica.set_clock(0)
         replica.read(fids)
         replica.remove(fids)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -76,3 +78,34 @@ def test_a_job_that_joins_has_the_joiner_compiled_before_it_answers(tmp_path: Pa
     kernels: Any = joining
     for name in ("set_due", "take_due", "count_due", "choose_actions"):
         assert getattr(kernels, name).signatures, name
+
+
+RUN_AFTER_WARM_UP = """
+import sys
+from trilith.base.clock import SystemClock
+from trilith.base.jit.decorators import KERNELS
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import parse_job
+from trilith.job.planner import resolve
+from trilith.job.warmup import warm_up
+
+def loaded():
+    return {name for name, kernel in KERNELS.items() if kernel.signatures}
+
+plan = resolve(parse_job(sys.argv[1]))
+warm_up(plan)
+before = loaded()
+with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+    assert run.run().examples == 2_000
+writing = {name for name in KERNELS if name.startswith("serving.kernels.writing.")}
+print(sorted((loaded() | writing) - before))
+"""
+
+
+@pytest.mark.system
+def test_training_and_syncing_need_no_kernel_that_the_warm_up_left_out() -> None:
+    """Compiling one later would stall the worker or the replica for seconds."""
+    job = job_text(model={"kind": "deepfm"}, statistics="auto")
+    command = [sys.executable, "-c", RUN_AFTER_WARM_UP, job]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+    assert (done.returncode, done.stdout) == (0, "[]\n"), done.stderr
