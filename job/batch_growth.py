@@ -22,17 +22,17 @@ _OF_LAYERS = Growth(19, 3)
 _OF_EXAMPLES = Growth(16, 2)
 
 
-def growth_of(job: LoadedJob, model: ModelPlan, *, is_one_thread: bool) -> Growth | None:
+def growth_of(job: LoadedJob, model: ModelPlan, *, is_plain_run: bool) -> Growth | None:
     """Return how a job's batch size grows, or None if it is fixed.
 
-    is_one_thread: Whether one worker trains one shard in the same process.
+    is_plain_run: Whether one worker trains one shard in its own process, with no label delay or base model.
     """
     settings = job.settings
     if settings.train.batch_size or heads_of(job):
         return None
     if settings.model.has_layers:
         return None if settings.statistics is None else _OF_LAYERS
-    return _OF_EXAMPLES if is_one_thread and _ignores_batches(job, model) else None
+    return _OF_EXAMPLES if is_plain_run and _ignores_batches(job, model) else None
 
 
 def batch_sizes(plan: Plan, shards: int) -> Callable[[int], int]:

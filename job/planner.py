@@ -127,11 +127,12 @@ def resolve(
         )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
-    is_one_thread = spread is None and n_shards == train.workers == 1 and train.delay is None
+    is_local = spread is None and n_shards == train.workers == 1
+    is_plain_run = is_local and train.delay is None and base is None
     train = replace(
         train,
         grain=model.grain,
-        growth=growth_of(job, model, is_one_thread=is_one_thread and base is None),
+        growth=growth_of(job, model, is_plain_run=is_plain_run),
         metrics=replace(train.metrics, shown=shown),
     )
     kept = store_section(job, errors, store)
