@@ -55,6 +55,12 @@ def predict(
             show_default=False,
         ),
     ] = None,
+    places: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Let the server choose this many items to show, and log only them."
+        ),
+    ] = None,
     timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
@@ -69,16 +75,17 @@ def predict(
     Examples:
       trilith predict -t 127.0.0.1:8500 -x user_id=42 -c movie_id=1 -c movie_id=2
       trilith predict -t 127.0.0.1:8500 -x user_id=42,gender=F -c "movie_id=1,genres=Drama|War"
-      trilith predict -t a:8500 -t b:8500 -x user_id=42 -c candidates.jsonl --json
+      trilith predict -t a:8500 -t b:8500 -x user_id=42 -c candidates.jsonl --places 3 --json
     """
     with exit_codes("predict"):
-        _predict(target, candidates, context or [], timeout, as_json, access)
+        _predict(target, candidates, context or [], places, timeout, as_json, access)
 
 
 def _predict(
     target: list[str],
     candidates: list[str],
     context: list[str],
+    places: int | None,
     timeout: float,
     as_json: bool,
     access: Access,
@@ -90,7 +97,7 @@ def _predict(
         columns = {column.name: column for column in client.get_model().features}
         shared = merged(context, columns)
         requested = [each for given in candidates for each in candidates_in(given, columns)]
-        response = client.predict(shared, requested)
+        response = client.predict(shared, requested, places=places)
     if as_json:
         typer.echo(json.dumps({"context": shared, **respond_json(requested, response)}, indent=2))
         return
@@ -150,7 +157,7 @@ def merged(given: Sequence[str], columns: Mapping[str, Any]) -> dict[str, Featur
 def respond_json(
     requested: Sequence[Mapping[str, FeatureValue]], response: Prediction
 ) -> dict[str, Any]:
-    return {
+    found = {
         "probabilities": [float(p) for p in response.probabilities],
         **(
             {"labels": {n: s.tolist() for n, s in response.heads.items()}} if response.heads else {}
@@ -162,6 +169,11 @@ def respond_json(
         "newest_event_ts_us": response.version.newest_event_ts_us,
         "unknown_fids": dict(response.unknown_fids),
     }
+    if (slate := response.slate) is not None:
+        each = zip(slate.candidates.tolist(), slate.scores, slate.propensities, strict=True)
+        found["choices"] = [{"candidate": c, "score": s, "propensity": p} for c, s, p in each]
+        found["request_id"] = response.request_id
+    return found
 
 
 def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Prediction) -> Any:
@@ -179,8 +191,16 @@ def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Pre
         table.add_column(name, justify="right")
     written = formatting.amount if several or response.of_numbers else formatting.metric
     scores = zip(*(each.tolist() for each in answers.values()), strict=True)
-    for candidate, own in zip(requested, scores, strict=True):
-        table.add_row(*(shown(candidate.get(name)) for name in names), *map(written, own))
+    rows = [
+        [*(shown(candidate.get(name)) for name in names), *map(written, own)]
+        for candidate, own in zip(requested, scores, strict=True)
+    ]
+    if (slate := response.slate) is not None:
+        table.add_column("propensity", justify="right")
+        chosen = zip(slate.candidates.tolist(), slate.propensities.tolist(), strict=True)
+        rows = [[*rows[at], formatting.metric(propensity)] for at, propensity in chosen]
+    for row in rows:
+        table.add_row(*row)
     return table
 
 

@@ -58,6 +58,10 @@ def recommend(
         bool,
         typer.Option("--include-had", help="Include items that are already in the user's history."),
     ] = False,
+    explore: Annotated[
+        bool,
+        typer.Option("--explore", help="Choose the items with the default exploration policy."),
+    ] = False,
     timeout: Annotated[float, typer.Option(min=0.001, help="Total timeout in seconds.")] = 5.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print the response as JSON.")] = False,
     *,
@@ -80,12 +84,15 @@ def recommend(
     from trilith.base import formatting
     from trilith.cli.terminal.console import console
     from trilith.serving.client import PredictClient
+    from trilith.serving.exploration.policies import Explore
 
     filters = _filters(where or [])
     if similar_to and (session or guest):
         raise typer.BadParameter(
             "--similar-to does not depend on a user; remove --session and --guest"
         )
+    if similar_to and explore:
+        raise typer.BadParameter("similar items are not explored; remove --explore")
     with (
         exit_codes("recommend", as_json=as_json),
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
@@ -104,6 +111,7 @@ def recommend(
                 where=filters,
                 exclude=exclude,
                 include_had=include_had,
+                explore=Explore() if explore else None,
             )
     if as_json:
         found = {

@@ -22,7 +22,7 @@ _WHOLE_KEYS = (
 # The keys that concern the model in sections that also hold addresses or credentials.
 _INNER_KEYS = {
     "source": ("lateness", "unique"),
-    "serve": ("recommend", "uncertainty"),
+    "serve": ("recommend", "uncertainty", "random_share"),
     "guard": ("columns",),
 }
 

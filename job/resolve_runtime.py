@@ -137,6 +137,11 @@ def serve_section(
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
+    if serve.random_share and job.settings.model.kind == "recommender":
+        errors.reject(
+            ("serve", "random_share"),
+            "the model kind recommender serves no random slates; leave it out, or use a model with a label",
+        )
     reached = access(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
@@ -159,10 +164,20 @@ def serve_section(
 
 
 def _impressions(job: LoadedJob) -> ImpressionSettings | None:
-    """Resolve `serve.impressions`, so that a job with a history logs that history's time column too."""
+    """Resolve `serve.impressions`. A job with a history logs that history's time column too."""
     section, time = job.settings.serve.impressions, job.settings.event_time
+    if section is None:
+        return None
+    from trilith.serving.server.impressions import POSITION
+
+    held = (one for one in job.settings.features if getattr(one, "in_requests", None) is not None)
+    section = replace(
+        section,
+        has_random_share=job.settings.serve.random_share is not None,
+        ignores_position=POSITION in {getattr(one, "column", None) or one.name for one in held},
+    )
     join = job.settings.join
-    if section is None or time is None or job.settings.stages is None or join is None or join.kafka:
+    if time is None or job.settings.stages is None or join is None or join.kafka:
         return section
     return replace(section, time_column=time.column)
 
@@ -186,9 +201,10 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
             ("serve", "impressions", "item"),
             f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
         )
-    from trilith.serving.server.impressions import ITEM, RESERVED
+    from trilith.serving.server.impressions import ITEM, RESERVED, SERVED_RANDOMLY
 
-    taken = sorted(RESERVED & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
+    reserved = RESERVED | {SERVED_RANDOMLY} if job.settings.serve.random_share else RESERVED
+    taken = sorted(reserved & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
     if taken:
         errors.reject(
             ("serve", "impressions"),

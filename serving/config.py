@@ -37,7 +37,8 @@ class ImpressionSettings:
         default=None,
     )
     top: int | None = key(
-        "Number of top candidates per request that users see. If null, all are logged as shown.",
+        "Number of top candidates per request that users see, unless the request sets `places` or "
+        "`explore`. If null, all are logged as shown.",
         10,
         ge=1,
         le=1_000_000,
@@ -45,6 +46,9 @@ class ImpressionSettings:
     )
     # Another column that gets the time of the impression, because the job's history has its time there.
     time_column: str | None = None
+    # Whether the job sets serve.random_share, and whether the model ignores the `position` of requests.
+    has_random_share: bool = False
+    ignores_position: bool = False
 
 
 @section
@@ -210,10 +214,19 @@ class ServingConfig:
         default=False,
     )
     uncertainty: bool = key(
-        "Whether replicas keep an uncertainty estimate for each ID, which Thompson sampling and UCB "
-        "exploration need. This takes about 30 bytes per ID.",
+        "Whether replicas keep an uncertainty estimate for each ID, which all exploration policies but "
+        "epsilon-greedy need. Requests with `places` then explore. This takes about 30 bytes per ID.",
         True,
         default=False,
+    )
+    random_share: float | None = key(
+        "Fraction of requests that get a uniformly random slate, as a baseline for the model's lift. It "
+        "applies to Predict requests with `places` or `explore`, and to the shortlist of `recommend`. "
+        "If null, none do.",
+        0.05,
+        gt=0,
+        le=1,
+        default=None,
     )
     impressions: ImpressionSettings | None = key(
         "Logs the items shown to a stream. Requires the `events` section. If null, none are logged.",

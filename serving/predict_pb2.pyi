@@ -96,6 +96,7 @@ class PredictRequest(google.protobuf.message.Message):
     PACKED_FIELD_NUMBER: builtins.int
     LABEL_FIELD_NUMBER: builtins.int
     EXPLORE_FIELD_NUMBER: builtins.int
+    PLACES_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
     request_id: builtins.str
@@ -110,6 +111,10 @@ class PredictRequest(google.protobuf.message.Message):
     """If true, features that the model does not have are ignored. Otherwise the request is rejected."""
     label: builtins.str
     """The label that Explain explains, in a model with several labels. The default is the first label."""
+    places: builtins.int
+    """The number of candidates that the client will show. If set, the server chooses them (see choices) and logs only them.
+    Without explore, a model with uncertainty estimates uses the policy Optimistic, and other models choose the best.
+    """
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]:
         """Features that all candidates share (such as the user or the device). A feature is sent either
@@ -140,9 +145,10 @@ class PredictRequest(google.protobuf.message.Message):
         packed: Global___PackedFeatures | None = ...,
         label: builtins.str = ...,
         explore: Global___Explore | None = ...,
+        places: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore", "packed", b"packed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___PredictRequest: typing_extensions.TypeAlias = PredictRequest
@@ -181,6 +187,7 @@ class RecommendRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     SIMILAR_TO_FIELD_NUMBER: builtins.int
     GUEST_FIELD_NUMBER: builtins.int
+    EXPLORE_FIELD_NUMBER: builtins.int
     model: builtins.str
     """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
@@ -210,6 +217,12 @@ class RecommendRequest(google.protobuf.message.Message):
     def similar_to(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """If set, the response has items similar to these items, instead of items for a user."""
 
+    @property
+    def explore(self) -> Global___Explore:
+        """The policy that chooses the k items from the shortlist. prediction.choices then has the propensity of each item.
+        A bandit model explores by default. The model kind recommender and similar_to do not support it.
+        """
+
     def __init__(
         self,
         *,
@@ -225,9 +238,10 @@ class RecommendRequest(google.protobuf.message.Message):
         session: collections.abc.Iterable[builtins.str] | None = ...,
         similar_to: collections.abc.Iterable[builtins.str] | None = ...,
         guest: builtins.str = ...,
+        explore: Global___Explore | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
@@ -315,28 +329,50 @@ class Explore(google.protobuf.message.Message):
     THOMPSON_FIELD_NUMBER: builtins.int
     UCB_FIELD_NUMBER: builtins.int
     EPSILON_GREEDY_FIELD_NUMBER: builtins.int
+    OPTIMISTIC_FIELD_NUMBER: builtins.int
     PLACES_FIELD_NUMBER: builtins.int
     places: builtins.int
-    """The number of candidates to show. 0 means 1."""
+    """The number of candidates to show. 0 means the request's places or k, or else 1. If both are set, they must be equal."""
     @property
     def thompson(self) -> Global___Thompson: ...
     @property
     def ucb(self) -> Global___UpperConfidenceBound: ...
     @property
     def epsilon_greedy(self) -> Global___EpsilonGreedy: ...
+    @property
+    def optimistic(self) -> Global___Optimistic: ...
     def __init__(
         self,
         *,
         thompson: Global___Thompson | None = ...,
         ucb: Global___UpperConfidenceBound | None = ...,
         epsilon_greedy: Global___EpsilonGreedy | None = ...,
+        optimistic: Global___Optimistic | None = ...,
         places: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "places", b"places", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["policy", b"policy"]) -> typing.Literal["thompson", "ucb", "epsilon_greedy"] | None: ...
+    def HasField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "places", b"places", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["policy", b"policy"]) -> typing.Literal["thompson", "ucb", "epsilon_greedy", "optimistic"] | None: ...
 
 Global___Explore: typing_extensions.TypeAlias = Explore
+
+@typing.final
+class Optimistic(google.protobuf.message.Message):
+    """Draws each position from a softmax over upper confidence bounds. Every candidate has a positive propensity."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DEVIATIONS_FIELD_NUMBER: builtins.int
+    deviations: builtins.float
+    """The number of standard deviations to add. 0 means the default."""
+    def __init__(
+        self,
+        *,
+        deviations: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["deviations", b"deviations"]) -> None: ...
+
+Global___Optimistic: typing_extensions.TypeAlias = Optimistic
 
 @typing.final
 class Thompson(google.protobuf.message.Message):
@@ -660,11 +696,11 @@ class PredictResponse(google.protobuf.message.Message):
 
     @property
     def choices(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Choice]:
-        """The candidates to show, in display order, if the request sets explore."""
+        """The candidates to show, in display order, if the request sets places or explore."""
 
     @property
     def deviations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
-        """The standard deviation of each candidate's log odds, if the request sets explore and the job serve.uncertainty."""
+        """The standard deviation of each candidate's log odds, if there are choices and the model has uncertainty estimates."""
 
     def __init__(
         self,
@@ -698,7 +734,7 @@ class Choice(google.protobuf.message.Message):
     candidate: builtins.int
     """The candidate's zero-based index in the request."""
     score: builtins.float
-    """The probability by which it was ranked: a sample (thompson), an upper bound (ucb) or the prediction itself."""
+    """The probability by which it was ranked: a sample (thompson), an upper bound (optimistic, ucb) or the prediction itself."""
     propensity: builtins.float
     """The probability that the policy makes this choice, given the choices above it."""
     def __init__(

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 _FLOATS = np.dtype("<f4")
 _DOUBLE = struct.Struct("<d")
+_CHOICE = struct.Struct("<BfBf")  # the score and the propensity, each after its tag
 _ONE_BYTE = tuple(bytes([byte]) for byte in range(256))
 
 
@@ -67,8 +68,9 @@ class Prediction:
     staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
     unknown_fids: The number of distinct feature IDs without an embedding, by table.
     request_id: The ID to use in feedback, or "" if the server gave none. model: The model that responded.
-    slate: The candidates to show, if the request explores. deviations: float32[n], the standard deviations of
-        the log odds, if available. known: The features that the server filled in; None in a client.
+    slate: The candidates to show, if the request has `places` or `explore`.
+    deviations: float32[n], the standard deviations of the log odds, if available.
+    known: The features that the server filled in; None in a client.
     """
 
     probabilities: F32
@@ -87,14 +89,14 @@ class Prediction:
         """Return the (low, high) bounds of each probability, float32[n] each, at confidence level `share`.
 
         Raises ValueError if `share` is not in (0, 1), or if the response has no deviations. These need
-        `explore` in the request and serve.uncertainty in the job.
+        `places` or `explore` in the request and serve.uncertainty in the job.
         """
         if not 0 < share < 1:
             raise ValueError(f"share is {share}; it must be between 0 and 1, such as 0.8 for 80 %")
         if self.deviations is None:
             raise ValueError(
                 "this response has no uncertainty estimate; set serve.uncertainty in the job, and "
-                "explore in the request"
+                "places or explore in the request"
             )
         width = NormalDist().inv_cdf((1 + share) / 2) * self.deviations
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
@@ -146,8 +148,13 @@ class ResponseWriter:
             parts += b"\x2a", _varint(len(begin) + len(number)), begin, number
         if request_id:
             parts.append(_text(b"\x22", request_id))
-        if prediction.loss != LOGISTIC.name or prediction.heads or prediction.slate is not None:
+        if prediction.loss != LOGISTIC.name or prediction.heads:
             parts.append(_rest_of(prediction))
+        if prediction.slate is not None:
+            parts += _choices(prediction.slate)
+        if prediction.deviations is not None:
+            deviations = prediction.deviations.astype(_FLOATS, copy=False).tobytes()
+            parts += b"\x5a", _varint(len(deviations)), deviations
         return b"".join(parts)
 
     def _version(self, prediction: Prediction) -> bytes:
@@ -181,25 +188,25 @@ def _rest_of(prediction: Prediction) -> bytes:
         heads=[
             pb.Head(name=name, scores=scores.tolist()) for name, scores in prediction.heads.items()
         ],
-        choices=[] if prediction.slate is None else _choices(prediction.slate),
-        deviations=[] if prediction.deviations is None else prediction.deviations.tolist(),
     )
     return rest.SerializeToString()
 
 
-def _choices(slate: Slate) -> list[pb.Choice]:
+def _choices(slate: Slate) -> list[bytes]:
     each = zip(
         slate.candidates.tolist(), slate.scores.tolist(), slate.propensities.tolist(), strict=True
     )
-    return [
-        pb.Choice(candidate=candidate, score=score, propensity=propensity)
-        for candidate, score, propensity in each
-    ]
+    parts: list[bytes] = []
+    for candidate, score, propensity in each:
+        choice = b"\x08" + _varint(candidate) + _CHOICE.pack(0x15, score, 0x1D, propensity)
+        parts += b"\x52", _ONE_BYTE[len(choice)], choice
+    return parts
 
 
 def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
     if not choices:
         return None
+    choices = choices[:]  # each pass over a repeated field would create its messages again
     return Slate(
         candidates=np.array([one.candidate for one in choices], np.int64),
         scores=np.array([one.score for one in choices]),
@@ -225,7 +232,7 @@ def prediction_of(response: pb.PredictResponse) -> Prediction:
         },
         model=response.model,
         slate=_slate_of(response.choices),
-        deviations=np.array(response.deviations, np.float32) if response.deviations else None,
+        deviations=np.array(response.deviations[:], np.float32) if response.deviations else None,
     )
 
 

@@ -40,7 +40,14 @@ if TYPE_CHECKING:
     from trilith.model.errors import FeatureError, MissingExtraError
     from trilith.model.models.torch_module import ModuleInputs, ModuleShapes
     from trilith.serving.errors import PredictError
-    from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
+    from trilith.serving.exploration.policies import (
+        EpsilonGreedy,
+        Explore,
+        Optimistic,
+        Slate,
+        Thompson,
+        Ucb,
+    )
     from trilith.serving.prediction import Prediction
     from trilith.serving.recommend.messages import Between, Not, Recommendation
 
@@ -64,11 +71,13 @@ __all__ = [
     "NoCheckpointError",
     "Not",
     "NotFittedError",
+    "Optimistic",
     "PredictError",
     "Prediction",
     "Recommendation",
     "RecordsError",
     "SinkError",
+    "Slate",
     "SourceError",
     "SourceSpecError",
     "SpecError",
@@ -102,6 +111,7 @@ _HOMES = {
     "NoCheckpointError": "trilith.base.errors",
     "Not": "trilith.serving.recommend.messages",
     "NotFittedError": "trilith.api.errors",
+    "Optimistic": "trilith.serving.exploration.policies",
     "PredictError": "trilith.serving.errors",
     "Prediction": "trilith.serving.prediction",
     "Recommendation": "trilith.serving.recommend.messages",
@@ -109,6 +119,7 @@ _HOMES = {
     "SinkError": "trilith.ingest.errors",
     "SourceError": "trilith.ingest.errors",
     "SourceSpecError": "trilith.ingest.errors",
+    "Slate": "trilith.serving.exploration.policies",
     "SpecError": "trilith.base.errors",
     "StoreError": "trilith.base.errors",
     "StoreInUseError": "trilith.base.errors",

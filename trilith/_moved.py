@@ -51,6 +51,7 @@ _TABLE = {
     ("ps.store", "ps.store"): "differences>compatibility history>changed_fids upkeep>maintenance",
     ("ps.table", "ps.table"): "room>capacity",
     ("serving", "base"): "process_channel",
+    ("serving.kernels", "serving.exploration.kernels"): "normal",
     ("serving", "serving.client"): "roster>server_list service_client upstream",
     ("serving", "serving.multiprocess"): "answering>child answering_process>child_handle "
     "answering_processes>process_pool early_fork fork_client fork_server merged_metrics process_messages "

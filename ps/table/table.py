@@ -120,6 +120,17 @@ class Table:
         )
         return out, int(missing)
 
+    def evidence(self, fids: U64) -> F32:
+        """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
+        rows, optimizer, there = self._rows, self.spec.optimizer, self.contains(fids)
+        # Pull one column of the optimizer state as if it were the weights.
+        column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
+        layout = rows.layout._replace(weights_at=column, width=1)
+        state, found = np.empty(there.sum(), np.float32), np.zeros(len(fids), np.float32)
+        pull.pull(rows.reading, layout, rows.policies, fids[there], state, *scratch())
+        found[there] = optimizer.evidence(state[:, None])
+        return found
+
     def check(self, gradients: RowGradients, *, now_s: int = 0) -> None:
         """Raise ShapeError or TableFullError if the gradients could not all be applied at event time now_s.
 

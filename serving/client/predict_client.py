@@ -8,7 +8,7 @@ from trilith.base.rpc.tokens import ClientToken
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
-from trilith.serving.exploration.messages import explore_message
+from trilith.serving.exploration.messages import ask_for_slate
 from trilith.serving.prediction import explained_of, prediction_of
 from trilith.serving.recommend.messages import recommend_request, recommendation_of, similar_texts
 from trilith.serving.requests import compact_request, named_request, packed_request
@@ -77,19 +77,21 @@ class PredictClient(ServiceClient):
         event_ts_us: int | None = None,
         request_id: str = "",
         ignore_unknown_features: bool = False,
+        places: int | None = None,
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
         """Score each candidate. Features are given by name, and a value of None omits the feature.
 
-        explore: A policy by which the server also chooses the items to show (the response's `slate`).
+        places: The number of items that you will show. The server chooses them (the response's `slate`) and
+            logs only them. It explores if the model has uncertainty estimates.
+        explore: The policy by which the server chooses the slate, instead of the model's default.
         Raises FeatureValueError for a value that cannot be sent, or a PredictError: RequestRefusedError,
         TooLargeError, NoReplicaError, BusyError, PredictTimeoutError or ServerFaultError.
         """
         request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        if explore is not None:
-            request.explore.CopyFrom(explore_message(explore))
+        ask_for_slate(request, places, explore)
         return self._predict(request, model, event_ts_us, request_id, timeout_s)
 
     def predict_packed(
@@ -101,14 +103,14 @@ class PredictClient(ServiceClient):
         event_ts_us: int | None = None,
         request_id: str = "",
         ignore_unknown_features: bool = False,
+        places: int | None = None,
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
         """Score candidates like predict(), but in columnar form: `candidates` maps each feature to n values."""
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
-        if explore is not None:
-            request.explore.CopyFrom(explore_message(explore))
+        ask_for_slate(request, places, explore)
         return self._predict(request, model, event_ts_us, request_id, timeout_s)
 
     def recommend(
@@ -121,6 +123,7 @@ class PredictClient(ServiceClient):
         where: Where | None = None,
         exclude: FeatureValue = None,
         include_had: bool = False,
+        explore: Explore | None = None,
         model: str = "",
         ignore_unknown_features: bool = False,
         event_ts_us: int | None = None,
@@ -134,8 +137,11 @@ class PredictClient(ServiceClient):
         guest: The ID under which the user's events were logged before login. Its history is merged in.
         where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
         exclude: Items to omit. include_had: Also return items from the user's history.
+        explore: The policy that chooses the k items from the shortlist. `slate` then has their propensities.
         """
-        request = recommend_request(context, k, where, exclude, session=session, guest=guest)
+        request = recommend_request(
+            context, k, where, exclude, session=session, guest=guest, explore=explore
+        )
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
         return self._recommend(request, model, event_ts_us, request_id, timeout_s)
 

@@ -4,13 +4,27 @@ from __future__ import annotations
 
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, ConfigError
-from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb
+from trilith.serving.exploration.policies import (
+    BEST_FIRST,
+    DEVIATIONS,
+    EpsilonGreedy,
+    Explore,
+    Optimistic,
+    Policy,
+    Thompson,
+    Ucb,
+)
 
 
 def explore_message(explore: Explore) -> pb.Explore:
-    """Convert exploration settings to a request message."""
-    message = pb.Explore(places=explore.places)
+    """Convert exploration settings to a request message. Raises BadRequestError for another type."""
+    if not isinstance(getattr(explore, "policy", None), Policy):
+        raise BadRequestError(f"explore is {explore!r}; pass Explore() or Explore(POLICY)")
+    # The default is left unset, so that it does not conflict with the request's own number.
+    message = pb.Explore(places=0 if explore.places == 1 else explore.places)
     match explore.policy:
+        case Optimistic(deviations):
+            message.optimistic.deviations = deviations
         case Thompson(scale):
             message.thompson.scale = scale
         case Ucb(deviations):
@@ -20,9 +34,33 @@ def explore_message(explore: Explore) -> pb.Explore:
     return message
 
 
-def explore_of(message: pb.Explore) -> Explore:
-    """Parse a request's exploration settings. Raises BadRequestError if they are invalid."""
-    places = message.places or 1
+def ask_for_slate(request: pb.PredictRequest, places: int | None, explore: Explore | None) -> None:
+    """Set a request's `places` and `explore`, unless they are None. Raises BadRequestError."""
+    if places is not None:
+        if not hasattr(places, "__index__") or not 1 <= places < 1 << 32:
+            raise BadRequestError(
+                f"places is {places!r}; it must be an integer of at least 1 and fit in 32 bits"
+            )
+        request.places = int(places)
+    if explore is not None:
+        request.explore.CopyFrom(explore_message(explore))
+
+
+def explore_of(
+    message: pb.Explore | None, places: int = 0, default: Policy = BEST_FIRST
+) -> Explore:
+    """Parse a request's exploration settings. Raises BadRequestError if they are invalid.
+
+    places: The request's own number of items to show, or 0. default: The policy if there is no message.
+    """
+    if message is None:
+        return Explore(default, places or 1)
+    if places and message.places not in (0, places):
+        raise BadRequestError(
+            f"the request asks for {places} items, but explore.places is {message.places}; leave "
+            "explore.places out"
+        )
+    places = places or message.places or 1
     try:
         match message.WhichOneof("policy"):
             case "thompson":
@@ -31,8 +69,6 @@ def explore_of(message: pb.Explore) -> Explore:
                 return Explore(Ucb(message.ucb.deviations or 1.0), places)
             case "epsilon_greedy":
                 return Explore(EpsilonGreedy(message.epsilon_greedy.epsilon), places)
+        return Explore(Optimistic(message.optimistic.deviations or DEVIATIONS), places)
     except ConfigError as error:
         raise BadRequestError(f"explore: {error}") from error
-    raise BadRequestError(
-        "the request's `explore` field specifies no policy; set thompson, ucb or epsilon_greedy"
-    )

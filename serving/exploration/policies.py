@@ -1,4 +1,4 @@
-"""Exploration policies that choose a slate: Thompson sampling, upper confidence bounds and epsilon-greedy.
+"""Exploration policies that choose a slate, and the propensities of their choices.
 
 A slate is filled one position at a time from the remaining candidates. Each choice therefore has a known
 conditional propensity, and off-policy evaluation can multiply them.
@@ -6,26 +6,50 @@ conditional propensity, and off-policy evaluation can multiply them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import numpy as np
 import xxhash
 
+from trilith.base.jit.decorators import BRIEF
 from trilith.serving.errors import ConfigError
-from trilith.serving.kernels.normal import log_below
+from trilith.serving.exploration.kernels.normal import CDF, STEPS, win_chances
+from trilith.serving.exploration.kernels.slates import fill_slate, fill_small_slate
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
 
+# The settings of the default policy; see Optimistic.
+DEVIATIONS, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE = 1.0, 0.15, 0.05, 0.005
+# Seeds for hashing the request ID. Impression sampling uses 0, and the traffic split 1.
+_POLICY_SEED, _RANDOM_SHARE_SEED = 2, 3
 # The largest allowed multiplier of standard deviations.
 _MOST = 100.0
 # A floor on deviations, so that indistinguishable candidates are ordered at random.
 _LEAST_DEVIATION = 1e-3
 # A sample is almost never this many standard deviations from its mean.
 _FAR = 5.0
-# Integration steps over the range of winning scores. Propensities are accurate to about 0.001.
-_PARTS = 128
+
+
+@dataclass(frozen=True, slots=True)
+class Optimistic:
+    """The default policy: a softmax over upper confidence bounds, with exact propensities.
+
+    A candidate's bound is its logit plus `deviations` standard deviations. The temperature is TEMPERATURE
+    times the standard deviation of the candidate with the highest bound, so it falls as the model learns.
+    For off-policy evaluation, GREEDY_SHARE of the probability goes to the best prediction, and UNIFORM_SHARE
+    is spread over all remaining candidates.
+    """
+
+    deviations: float = DEVIATIONS
+    needs_deviations: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        if not 0 < self.deviations <= _MOST:
+            raise ConfigError(
+                f"optimistic: deviations is {self.deviations}; it must be in (0, {_MOST:g}]"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,19 +98,28 @@ class EpsilonGreedy:
 
 
 # A policy's needs_deviations is True if it uses the model's uncertainty.
-Policy = Thompson | Ucb | EpsilonGreedy
+Policy = Optimistic | Thompson | Ucb | EpsilonGreedy
+BEST_FIRST = EpsilonGreedy(0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Explore:
     """An exploration policy and the number of distinct candidates to show. Raises ConfigError if invalid."""
 
-    policy: Policy
+    policy: Policy = field(default_factory=Optimistic)
     places: int = 1
 
     def __post_init__(self) -> None:
         if self.places < 1:
             raise ConfigError(f"places is {self.places}; it must be at least 1")
+
+
+class SlateRequest(NamedTuple):
+    """A request's settings for choose()."""
+
+    explore: Explore
+    request_id: str
+    random_share: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +128,8 @@ class Slate:
 
     `candidates` holds their distinct indices in the request, and `scores` the scores that ranked them.
     `propensities` holds each choice's probability, given the earlier choices. `greedy_scores` holds the best
-    prediction still available at each position, and `greedy` whether it was chosen. Clients get neither.
+    prediction still available at each position, and `greedy` whether it was chosen. `is_random` tells
+    whether the request fell into `serve.random_share`. Clients get none of these three.
     """
 
     candidates: I64
@@ -103,77 +137,89 @@ class Slate:
     propensities: F64
     greedy: Bool
     greedy_scores: F64
+    is_random: bool = False
 
 
-def choose(explore: Explore, logits: F64, deviations: F64, request_id: str) -> Slate:
+def choose(
+    explore: Explore,
+    logits: F64,
+    deviations: F64,
+    request_id: str,
+    random_share: float | None = None,
+    *,
+    are_logits: bool = True,
+) -> Slate:
     """Choose the candidates to show, given their log odds and standard deviations (float64[n] each).
 
-    `request_id` seeds the random draws, so the same arguments always give the same slate.
+    request_id: Seeds the random draws, so the same arguments always give the same slate.
+    random_share: The share of request IDs that get a uniformly random slate. All propensities include it.
+    are_logits: False if `logits` holds the predictions themselves.
     """
-    n = len(logits)
-    places = min(explore.places, n)
-    draws = np.random.default_rng(xxhash.xxh3_64_intdigest(request_id.encode()))
-    left = np.ones(n, np.bool_)
-    chosen, best = np.empty(places, np.int64), np.empty(places, np.int64)
-    scores, propensities = np.empty(places), np.ones(places)
-    match explore.policy:
-        case Thompson(scale):
-            deviations = np.maximum(scale * deviations, _LEAST_DEVIATION)
-            wins = _Wins(logits, deviations, places)
-        case Ucb(raised):
-            raised_logits = logits + raised * deviations
-    for place in range(places):
-        best[place] = greedy = _best(logits, left)
-        match explore.policy:
-            case Thompson():
-                drawn = logits + deviations * draws.standard_normal(n)
-                one = _best(drawn, left)
-                propensities[place] = wins.take(one)
-                scores[place] = drawn[one]
-            case Ucb():
-                one = _best(raised_logits, left)
-                scores[place] = raised_logits[one]
-            case EpsilonGreedy(epsilon):
-                one = greedy
-                if draws.random() < epsilon:
-                    one = int(draws.choice(np.flatnonzero(left)))
-                propensities[place] = epsilon / (n - place) + (1 - epsilon) * (one == greedy)
-                scores[place] = logits[one]
-        chosen[place] = one
-        left[one] = False
-    return Slate(
-        chosen, _probability(scores), propensities, chosen == best, _probability(logits[best])
-    )
+    n, policy, key = len(logits), explore.policy, request_id.encode()
+    if len(deviations) != n:
+        raise ValueError(f"there are {n} logits, but {len(deviations)} standard deviations")
+    k, seed = min(explore.places, n), xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
+    is_random = xxhash.xxh3_64_intdigest(key, _RANDOM_SHARE_SEED) < (random_share or 0) * 2.0**64
+    given = np.random.default_rng(seed).permutation(n)[:k].copy() if is_random else None
+    rule, samples = [0.0, 0.0, 0.0, 0.0], None
+    match policy:
+        case Optimistic():
+            rule = [policy.deviations, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE]
+        case Ucb():
+            rule[0] = policy.deviations
+        case EpsilonGreedy():
+            rule[3] = policy.epsilon
+            if policy.epsilon and not is_random:
+                given = _epsilon_greedy(logits, policy.epsilon, k, key)
+        case Thompson():
+            deviations = np.maximum(policy.scale * deviations, _LEAST_DEVIATION)
+            if not is_random:
+                given, samples = _thompson(logits, deviations, k, key)
+    chosen, seed = (np.empty(k, np.int64), seed) if given is None else (given, -1)
+    greedy, out = np.empty(k, np.bool_), np.zeros(3 * k + n)
+    fill = fill_small_slate if k * n <= BRIEF else fill_slate
+    fill(logits, deviations, np.array(rule), seed, chosen, greedy, out)
+    scores, propensities = out[: 2 * k], out[2 * k : 3 * k]
+    if samples is not None:
+        scores[:k] = samples
+    if isinstance(policy, Thompson):
+        order = np.concatenate([chosen, (out[3 * k :] >= 0).nonzero()[0]])
+        # Even at the last position, some remaining candidate is above `low`.
+        low, high = np.sort(logits - _FAR * deviations)[-k], (logits + _FAR * deviations).max()
+        others = np.ones(STEPS + 1)
+        win_chances(logits[order], deviations[order], low, high, CDF, others, propensities)
+    if random_share:
+        _mix(propensities, n, random_share)
+    if are_logits:
+        scores = np.exp(-np.logaddexp(0.0, -scores))
+    return Slate(chosen, scores[:k], propensities, greedy, scores[k:], is_random)
 
 
-class _Wins:
-    """Computes Thompson sampling propensities: the chance that a candidate draws the best remaining score."""
-
-    def __init__(self, means: F64, deviations: F64, places: int) -> None:
-        worst, best = means - _FAR * deviations, means + _FAR * deviations
-        # Even at the last position, some remaining candidate is above this score.
-        low, high = np.partition(worst, -places)[-places], float(best.max())
-        # Candidates that never reach it cannot win or affect the others.
-        able = best >= low
-        self._rows = np.cumsum(able) - 1
-        self._log_below = np.empty((int(able.sum()), _PARTS + 1))
-        edges = np.linspace(low, high, _PARTS + 1)
-        log_below(means[able], deviations[able], edges, self._log_below.reshape(-1))
-        self._all = self._log_below.sum(axis=0)
-
-    def take(self, candidate: int) -> float:
-        """Return this candidate's win probability, and remove it from the remaining candidates."""
-        own = self._log_below[self._rows[candidate]]
-        self._all = self._all - own
-        others = np.exp(self._all)
-        # Integrate P(this sample is in the step) * P(all other samples are below it).
-        return float(np.dot(np.diff(np.exp(own)), others[1:] + others[:-1]) / 2)
+def _mix(propensities: F64, n: int, share: float) -> None:
+    """Turn a policy's propensities into those of its mixture with a share of uniformly random slates."""
+    for place, own in enumerate(propensities.tolist()):
+        uniform = share / (n - place)
+        propensities[place] = mixed = min(uniform + (1 - share) * own, 1.0)
+        # By Bayes' rule, this is the chance that the slate is a random one, given its choices so far.
+        share = uniform and uniform / mixed
 
 
-def _best(scores: F64, left: Bool) -> int:
-    return int(np.argmax(np.where(left, scores, -np.inf)))
+def _thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F64]:
+    """Return the candidates that Thompson sampling chooses, and their samples."""
+    draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
+    chosen, samples = np.empty(k, np.int64), np.empty(k)
+    for place in range(k):
+        drawn = left + deviations * draws.standard_normal(len(left))
+        chosen[place] = one = drawn.argmax()
+        samples[place], left[one] = drawn[one], -np.inf
+    return chosen, samples
 
 
-def _probability(logits: F64) -> F64:
-    found: F64 = 1 / (1 + np.exp(-logits))
-    return found
+def _epsilon_greedy(logits: F64, epsilon: float, k: int, key: bytes) -> I64:
+    draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
+    chosen = np.empty(k, np.int64)
+    for place in range(k):
+        explores = draws.random() < epsilon
+        chosen[place] = draws.choice(np.flatnonzero(left > -np.inf)) if explores else left.argmax()
+        left[chosen[place]] = -np.inf
+    return chosen

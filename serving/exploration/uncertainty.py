@@ -7,14 +7,16 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ps.optimizers import GAINS
+from trilith.serving.exploration.kernels.normal import candidate_deviations
 from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.replica.row_store import TableStores
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Inputs
+    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.weights import WeightSource
@@ -25,6 +27,32 @@ class Uncertainty(NamedTuple):
 
     deviations: F64
     own: F64
+
+
+def own_estimator(model: object) -> Callable[[], tuple[F64, F64]] | None:
+    """Return the uncertainty() method of a model or of a model that it wraps, if there is one.
+
+    The method returns the fields of Uncertainty for the model's last forward pass.
+    """
+    while model is not None and not hasattr(model, "uncertainty"):
+        model = getattr(model, "inner", None)
+    return getattr(model, "uncertainty", None)
+
+
+def candidates_uncertainty(
+    candidates: Candidates, stores: Mapping[str, StoreFactory], source: WeightSource
+) -> Uncertainty | None:
+    """Return the same as uncertainty() of candidates.inputs(), but faster."""
+    fields = candidates.layout.fields
+    name = evidence_of(fields[0].table)
+    if name not in stores:
+        return None
+    evidence = source.read({name: candidates.fids}).rows[name].ravel()
+    prior = _prior_variance(stores[name], len(fields))
+    gains = _gains(candidates.dense, len(fields))[candidates.order]
+    found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
+    candidate_deviations(evidence, prior, gains, candidates.shared, candidates.places, *found)
+    return found
 
 
 def uncertainty(

@@ -15,9 +15,9 @@ from trilith.base.jit.decorators import brief_kernel, called_with, inlined, out_
 from trilith.ps.kernels.intrinsics import load_bytes
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
-# time, whether to ignore unknown features, and the byte range of `packed`, if present.
+# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, and `places`.
 SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
-OUTLINE = 10
+EXPLORE, PLACES, OUTLINE = 10, 12, 13
 
 # Cell types. A cell's word is an int64, the bits of a float64, or begin << 32 | end for a string.
 NOTHING, INTEGER, NUMBER, TEXT = 0, 1, 2, 3
@@ -142,12 +142,16 @@ def read_outline(body: U8, out: I64) -> bool:
     while at < end:
         tag = body[at]
         at += 1
-        if tag == 0x18 or tag == 0x20:  # event_ts_us, ignore_unknown_features
+        if (
+            tag == 0x18 or tag == 0x20 or tag == 0x50
+        ):  # event_ts_us, ignore_unknown_features, places
             value, at = _varint(body, at, end)
             if at < 0:
                 return False
             if tag == 0x18:
                 out[HAS_TIME], out[TIME] = 1, np.int64(value)
+            elif tag == 0x50:
+                out[PLACES] = np.int64(value) & 0xFFFFFFFF
             else:
                 out[IGNORES] = value != _ZERO
             continue
@@ -164,10 +168,11 @@ def read_outline(body: U8, out: I64) -> bool:
             has_context = True
         elif tag == 0x32:  # a candidate
             out[SIZE] += 1
-        elif tag == 0x3A:  # packed
-            if out[PACKED] != 0:
+        elif tag == 0x3A or tag == 0x4A:  # packed, explore
+            place = PACKED if tag == 0x3A else EXPLORE
+            if out[place] != 0:
                 return False
-            out[PACKED], out[PACKED + 1] = begin, after
+            out[place], out[place + 1] = begin, after
         else:
             return False
     if out[PACKED] == 0:
@@ -316,7 +321,7 @@ def read_cells(
     candidate = np.int64(0)
     while at < end:
         tag = body[at]
-        if tag == 0x18 or tag == 0x20:
+        if tag == 0x18 or tag == 0x20 or tag == 0x50:
             _, at = _varint(body, at + 1, end)
             continue
         begin, after = _span(body, at + 1, end)

@@ -28,6 +28,8 @@ class WireRequest(NamedTuple):
     model: str
     request_id: str
     event_ts_us: int | None
+    places: int
+    explore: pb.Explore | None
     columns: tuple[str, ...]
     kinds: U8
     words: I64

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from google.protobuf.message import DecodeError
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.rpc.undecodable import decoded
@@ -157,12 +158,20 @@ class FastPathReader:
         )
         if shared == REJECTED:
             return None
+        explore = None
+        if begin := found[wire.EXPLORE]:
+            try:
+                explore = pb.Explore.FromString(body[begin : found[wire.EXPLORE + 1]])
+            except DecodeError:
+                return None
         return WireRequest(
             body,
             size,
             body[found[wire.MODEL] : found[wire.MODEL + 1]].decode(),
             body[found[wire.REQUEST_ID] : found[wire.REQUEST_ID + 1]].decode(),
             found[wire.TIME] if found[wire.HAS_TIME] else None,
+            found[wire.PLACES],
+            explore,
             self._features.columns,
             kinds,
             words,

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+import math
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.jit.decorators import BRIEF
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.candidates import Candidates, forward_candidates
@@ -19,27 +21,41 @@ from trilith.model.explanation import explain
 from trilith.model.features.enricher import Examples
 from trilith.model.heads import OneHead
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import finite_predictions, loss_of
+from trilith.model.loss import Loss, finite_predictions, loss_of
 from trilith.model.model import prepare_to_serve
 from trilith.model.platt import log_odds
 from trilith.model.values import shown
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
-from trilith.serving.exploration.policies import Explore, Thompson, choose
-from trilith.serving.exploration.uncertainty import uncertainty
+from trilith.serving.exploration.policies import (
+    BEST_FIRST,
+    Explore,
+    Optimistic,
+    SlateRequest,
+    Thompson,
+    choose,
+)
+from trilith.serving.exploration.uncertainty import (
+    Uncertainty,
+    candidates_uncertainty,
+    own_estimator,
+    uncertainty,
+)
 from trilith.serving.predict.given_histories import with_given_histories
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ExplainedPrediction, Prediction, ServedFeatures
+from trilith.serving.replica.evidence import is_evidence
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, F64, I64, U64
     from trilith.base.clock import Clock
     from trilith.model.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
+    from trilith.serving.exploration.policies import Policy, Slate
     from trilith.serving.predict.fast_path import RequestFeatures
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.replica.freshness import ModelVersion
@@ -88,42 +104,31 @@ class Predictor:
         keys = {name for one in spec.enrichers for name in one.key_features}
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
 
-    def predict(self, query: Query) -> Prediction:
-        """Score each candidate of a query.
+    @cached_property
+    def has_own_uncertainty(self) -> bool:
+        """Whether the model estimates its own uncertainty, as a bandit does."""
+        with self._tools() as (model, _):
+            return own_estimator(model) is not None
 
-        Raises NotReadyError before the replica is ready, FeatureValueError for an invalid feature value, or
-        ServingError if the model's output is not finite.
+    @cached_property
+    def default_policy(self) -> Policy:
+        """The policy for requests that name none."""
+        explores = self.has_own_uncertainty or any(map(is_evidence, self.replica.stores))
+        return Optimistic() if explores else BEST_FIRST
+
+    def predict(self, query: Query, wanted: SlateRequest | None = None) -> Prediction:
+        """Score each candidate of a query, and choose a slate if one is wanted.
+
+        Raises NotReadyError before the replica is ready, FeatureValueError for an invalid feature value,
+        BadRequestError if the policy needs uncertainty estimates that the model lacks, or ServingError if the
+        model's output is not finite.
         """
         batch = self.batch_of(query)
-        return self.with_known(self.predict_batch(batch), batch)
+        return self.with_known(self.predict_batch(batch, wanted), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
-        """Score candidates and choose a slate with an exploration policy, seeded by the request ID.
-
-        Raises like predict(), or BadRequestError if the model does not predict a single probability, or if
-        the policy needs uncertainty estimates that the replica lacks.
-        """
-        batch = self.batch_of(query)
-        with self._tools() as (model, lookups):
-            inputs, weights = self.inputs(batch, lookups)
-            logits = model.forward(inputs)
-            found = self._prediction(model, logits, weights)
-        if found.of_numbers or found.heads:
-            raise BadRequestError(
-                "explore needs a model that predicts a single probability; remove explore from the "
-                "request"
-            )
-        known = uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
-        if known is None and explore.policy.needs_deviations:
-            raise BadRequestError(
-                "this model has no uncertainty estimates; set serve: {uncertainty: true} in its job "
-                "file, or explore with epsilon_greedy"
-            )
-        own = np.zeros(query.size) if known is None else known.own
-        slate = choose(explore, log_odds(found.probabilities).astype(np.float64), own, request_id)
-        deviations = None if known is None else known.deviations.astype(np.float32)
-        found = replace(found, slate=slate, deviations=deviations)
-        return self.with_known(found, batch)
+        """Score candidates and choose a slate, seeded by the request ID. Raises like predict()."""
+        return self.predict(query, SlateRequest(explore, request_id))
 
     def explain(self, query: Query, label: str = "") -> ExplainedPrediction:
         """Return each feature's contribution to the first candidate's logit. Other candidates form its slate.
@@ -208,14 +213,20 @@ class Predictor:
             else found
         )
 
-    def predict_batch(self, batch: Batch) -> Prediction:
-        """Score each example of a batch whose features are already extracted.
-
-        Raises NotReadyError, or ServingError if the model's output is not finite.
-        """
+    def predict_batch(self, batch: Batch, wanted: SlateRequest | None = None) -> Prediction:
+        """Score each example of a batch whose features are already extracted. See predict()."""
         with self._tools() as (model, lookups):
             inputs, weights = self.inputs(batch, lookups)
-            return self._prediction(model, model.forward(inputs), weights)
+            return self._prediction(model, model.forward(inputs), inputs, weights, wanted)
+
+    def estimate(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
+        """Return a batch's prediction with its log odds and their uncertainty, for choose_slate()."""
+        with self._tools() as (model, lookups):
+            inputs, weights = self.inputs(batch, lookups)
+            logits = model.forward(inputs)
+            found = self._prediction(model, logits, inputs, weights)
+            logits = _log_odds(loss_of(model), logits.copy(), found.probabilities)
+            return found, logits, self._uncertainty(model, inputs, weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
         """Fill in a batch's count, history and attribute features, and then score each example."""
@@ -226,11 +237,13 @@ class Predictor:
         with self._tools() as (model, lookups):
             return model.forward(self.inputs(batch, lookups)[0])
 
-    def predict_features(self, features: RequestFeatures) -> Prediction:
-        """Score the candidates of a request parsed by the fast path. Raises like predict_batch()."""
+    def predict_features(
+        self, features: RequestFeatures, wanted: SlateRequest | None = None
+    ) -> Prediction:
+        """Score the candidates of a request parsed by the fast path. See predict()."""
         if not self._is_flat:
             batch = self.completed(features.batch(self.spec.layout))
-            return self.with_known(self.predict_batch(batch), batch)
+            return self.with_known(self.predict_batch(batch, wanted), batch)
         table, known = self._table, None
         tools = self._take_tools()
         try:
@@ -255,28 +268,61 @@ class Predictor:
                 features.numbers,
                 weights.dense,
             )
-            return self._prediction(model, forward_candidates(model, candidates), weights, known)
+            logits = forward_candidates(model, candidates)
+            return self._prediction(model, logits, candidates, weights, wanted, known)
         finally:
             self._idle.append(tools)
 
     def _prediction(
-        self, model: Model, logits: F32, weights: ModelWeights, known: ServedFeatures | None = None
+        self,
+        model: Model,
+        logits: F32,
+        inputs: Inputs | Candidates,
+        weights: ModelWeights,
+        wanted: SlateRequest | None = None,
+        known: ServedFeatures | None = None,
     ) -> Prediction:
-        """Convert logits (float32[n] or [n, heads]) to a Prediction."""
+        """Convert the logits (float32[n] or [n, heads]) of the model's last forward pass to a Prediction."""
         loss = loss_of(model)
         found = finite_predictions(loss, logits)
         if found is None:
             raise _not_finite(weights.version)
+        first, slate, spread = found[:, 0].copy() if loss.heads else found, None, None
+        if wanted is not None:
+            spread = self._uncertainty(model, inputs, weights)
+            is_binary = not (loss.heads or loss.of_numbers)
+            own = None if spread is None else spread.own
+            slate = choose_slate(
+                wanted,
+                _log_odds(loss, logits, first) if is_binary else first,
+                own,
+                are_logits=is_binary,
+            )
         return Prediction(
-            probabilities=found[:, 0].copy() if loss.heads else found,
+            probabilities=first,
             loss=loss.name,
             heads=dict(zip(loss.heads, found.T, strict=False)) if loss.heads else {},
             version=weights.version,
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             unknown_fids=weights.unknown,
             model=self.name,
+            slate=slate,
+            deviations=None if spread is None else spread.deviations.astype(np.float32),
             known=known,
         )
+
+    def _uncertainty(
+        self, model: Model, inputs: Inputs | Candidates, weights: ModelWeights
+    ) -> Uncertainty | None:
+        if (estimate := own_estimator(model)) is not None:
+            # The copies outlive the model's scratch memory.
+            found = Uncertainty(*map(np.array, estimate()))
+            if not math.isfinite(found.own.sum()):
+                raise _not_finite(weights.version)
+            return found
+        if isinstance(inputs, Candidates):
+            return candidates_uncertainty(inputs, self.replica.stores, self.weights)
+        return uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
 
     def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
         """Read the weights for a batch and return the model's inputs. Raises NotReadyError."""
@@ -300,8 +346,9 @@ class Predictor:
             query = Query(one, context, self._clock.now_us(), synthetic=True)
             prediction = self.predict(query)
         self.explain(query)
-        with suppress(BadRequestError):  # raised if the model has no uncertainty estimates
-            self.explore(query, Explore(Thompson()), "")
+        self.explore(query, Explore(self.default_policy), "")
+        policy = Thompson() if self.default_policy.needs_deviations else BEST_FIRST
+        choose(Explore(policy), np.zeros(BRIEF + 1), np.ones(BRIEF + 1), "")
         return prediction
 
     @contextmanager
@@ -318,6 +365,28 @@ class Predictor:
             return self._idle.pop()
         except IndexError:
             return self.make_model(), LookupBuilder(self.spec.tables)
+
+
+def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logits: bool) -> Slate:
+    """Choose a slate by logits, or else by predictions. Raises BadRequestError if the policy needs `own`."""
+    explore, request_id, share = wanted
+    if explore.policy.needs_deviations and not are_logits:
+        raise BadRequestError(
+            "this policy needs a model that predicts a single probability; explore with "
+            "epsilon_greedy, or remove explore from the request"
+        )
+    if explore.policy.needs_deviations and own is None:
+        raise BadRequestError(
+            "this model has no uncertainty estimates; set serve: {uncertainty: true} in its job "
+            "file, or explore with epsilon_greedy"
+        )
+    own = np.zeros(len(scores)) if own is None else own
+    return choose(explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits)
+
+
+def _log_odds(loss: Loss, logits: F32, probabilities: F32) -> F32:
+    """Return the logits, which do not saturate, unless the loss corrects them at prediction time."""
+    return logits if type(loss).predictions is Loss.predictions else log_odds(probabilities)
 
 
 @cache

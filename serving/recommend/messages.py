@@ -14,10 +14,12 @@ from trilith.model.canonical import text_of
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
+from trilith.serving.exploration.messages import explore_message
 from trilith.serving.prediction import Prediction, prediction_of
 from trilith.serving.requests import named_request
 
 if TYPE_CHECKING:
+    from trilith.serving.exploration.policies import Explore
     from trilith.serving.predict.query import Query
     from trilith.serving.requests import FeatureValue
 
@@ -72,6 +74,7 @@ def recommend_request(
     *,
     session: FeatureValue = None,
     guest: FeatureValue = None,
+    explore: Explore | None = None,
 ) -> pb.RecommendRequest:
     """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
     if not hasattr(k, "__index__") or not 1 <= k < 1 << 32:
@@ -90,6 +93,7 @@ def recommend_request(
         exclude=texts_of("exclude", exclude),
         session=filter(None, texts_of("session", session)),
         guest="".join(guests),
+        explore=None if explore is None else explore_message(explore),
     )
     for name, wanted in () if where is None else where.items():
         if isinstance(wanted, Between):

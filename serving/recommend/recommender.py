@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import uuid
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,12 +19,15 @@ from trilith.model.platt import log_odds
 from trilith.model.retrieval_logs import HadItems
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError, FeatureValueError
+from trilith.serving.exploration.messages import explore_of
+from trilith.serving.exploration.policies import BEST_FIRST, SlateRequest
 from trilith.serving.predict.given_histories import (
     given_items,
     guest_fids,
     user_histories,
     with_given_histories,
 )
+from trilith.serving.predict.predictor import choose_slate
 from trilith.serving.recommend.factors import Factoriser, attributes_in
 from trilith.serving.recommend.filters import availability, filters_of, passes, values_of
 from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
@@ -49,6 +53,7 @@ if TYPE_CHECKING:
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
     from trilith.serving.recommend.filters import AttributeFilter
 
 DEFAULT_K = 10
@@ -67,10 +72,16 @@ class Recommender:
     """A thread-safe top-k recommender. A background thread maintains its catalog until it is closed or freed."""
 
     def __init__(
-        self, predictor: Predictor, settings: RecommendSettings, clock: Clock, most: int
+        self,
+        predictor: Predictor,
+        settings: RecommendSettings,
+        clock: Clock,
+        most: int,
+        random_share: float | None = None,
     ) -> None:
         """Create a recommender that scores at most `most` candidates at once."""
         self._predictor, self._clock, self._most = predictor, clock, most
+        self._random_share = random_share
         self._spec = spec = predictor.spec
         self._listed = shortlist_size(settings, spec)
         self._factoriser = Factoriser(predictor)
@@ -100,7 +111,7 @@ class Recommender:
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
-        k = request.k or min(DEFAULT_K, self._most)
+        k = request.k or request.explore.places or min(DEFAULT_K, self._most)
         if k > self._most:
             raise BadRequestError(
                 f"k is {k}, but this server's limit is {self._most} (serve.max_candidates)"
@@ -132,10 +143,20 @@ class Recommender:
         with self._lock:
             user_vector = self._factoriser.user_vector(batch)
         search = partial(self.keeper.search, user_vector, filters=filters)
-        best = self._top(search, context, k, filters, excluded, is_ranked=True)
+        slate = self._slate_request(request, k)
+        best = self._top(search, context, k, filters, excluded, slate, is_ranked=True)
         shown = self._fids(best.items)
         reasons = personal_reasons(self.keeper.catalog, shown, user_vector, history, self._names)
         return best._replace(reasons=reasons)
+
+    def _slate_request(self, request: pb.RecommendRequest, k: int) -> SlateRequest | None:
+        """Return the settings for choosing from the shortlist, or None if the best k are always returned."""
+        named = request.explore if request.HasField("explore") else None
+        explores = self._predictor.has_own_uncertainty
+        if named is None and not explores and self._random_share is None:
+            return None
+        explore = explore_of(named, k, self._predictor.default_policy if explores else BEST_FIRST)
+        return SlateRequest(explore, request.request_id or uuid.uuid4().hex, self._random_share)
 
     def _history(self, context: Query, batch: Batch) -> U64:
         """Return all items that a query's user has had, including those that did not fit into its `batch`."""
@@ -189,6 +210,7 @@ class Recommender:
         k: int,
         filters: Sequence[AttributeFilter],
         excluded: U64,
+        slate: SlateRequest | None = None,
         *,
         is_ranked: bool,
     ) -> TopItems:
@@ -208,6 +230,8 @@ class Recommender:
                 np.ones(len(names), np.bool_),
             )
             if there.sum() >= k or there.all() or len(excluded) > _SPARE * self._most:
+                if slate is not None and there.any():
+                    return self._chosen(names, query, listed, np.flatnonzero(there), slate)
                 return self._best(
                     names, query, listed, np.flatnonzero(there), k, is_ranked=is_ranked
                 )
@@ -243,14 +267,39 @@ class Recommender:
             context, candidates=candidates, context=context.context.drop_columns([column])
         )
 
+    def _chosen(
+        self, names: list[str], query: Query, batch: Batch, allowed: I64, wanted: SlateRequest
+    ) -> TopItems:
+        """Return the items that a policy chooses. They keep the predictions by which they were chosen."""
+        found, logits, spread = self._predictor.estimate(batch)
+        if self._factoriser.shares is not None:
+            found = self._with_popularity(found, batch)
+            logits = log_odds(found.probabilities)
+        is_binary = not (found.heads or found.of_numbers)
+        scores = logits if is_binary else found.probabilities
+        own = None if spread is None else spread.own[allowed]
+        slate = choose_slate(wanted, scores[allowed], own, are_logits=is_binary)
+        best = allowed[slate.candidates]
+        found = replace(
+            found,
+            request_id=wanted.request_id,
+            slate=replace(slate, candidates=np.arange(len(best))),
+            deviations=None if spread is None else spread.deviations[best].astype(np.float32),
+        )
+        return self._selected(names, query, batch, found, best)
+
+    def _with_popularity(self, found: Prediction, batch: Batch) -> Prediction:
+        """Add back the popularity that training on drawn negatives has removed."""
+        if (shares := self._factoriser.shares) is None:
+            return found
+        offsets = shares.offsets(batch.columns[self._item.name].fids, self._predictor.pull)
+        odds = np.exp(log_odds(found.probabilities) + offsets)
+        return replace(found, probabilities=odds / (1 + odds))
+
     def _best(
         self, names: list[str], query: Query, batch: Batch, allowed: I64, k: int, *, is_ranked: bool
     ) -> TopItems:
-        found = self._predictor.predict_batch(batch)
-        if (shares := self._factoriser.shares) is not None:
-            offsets = shares.offsets(batch.columns[self._item.name].fids, self._predictor.pull)
-            odds = np.exp(log_odds(found.probabilities) + offsets)
-            found = replace(found, probabilities=odds / (1 + odds))
+        found = self._with_popularity(self._predictor.predict_batch(batch), batch)
         if is_ranked:
             allowed = allowed[np.argsort(-found.probabilities[allowed], kind="stable")]
         best = allowed[:k]
@@ -266,6 +315,11 @@ class Recommender:
                 k,
                 is_ranked=is_ranked,
             )
+        return self._selected(names, query, batch, found, best)
+
+    def _selected(
+        self, names: list[str], query: Query, batch: Batch, found: Prediction, best: I64
+    ) -> TopItems:
         heads = {name: scores[best] for name, scores in found.heads.items()}
         found = replace(found, probabilities=found.probabilities[best], heads=heads)
         return TopItems(

@@ -24,6 +24,8 @@ def context_of(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> 
         raise BadRequestError(
             "similar items do not depend on a user; send similar_to without session and guest"
         )
+    if request.similar_to and request.HasField("explore"):
+        raise BadRequestError("similar items are not explored; send similar_to without explore")
     requested = pb.PredictRequest(
         context=request.context,
         candidates=[pb.Candidate()],

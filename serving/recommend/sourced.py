@@ -55,7 +55,11 @@ _SCANNED = 200
 
 
 def recommender_of(
-    predictor: Predictor, settings: RecommendSettings | None, clock: Clock, most: int
+    predictor: Predictor,
+    settings: RecommendSettings | None,
+    clock: Clock,
+    most: int,
+    random_share: float | None = None,
 ) -> Recommender | SourcedRecommender | None:
     """Return what answers a model's Recommend requests, or None if its job does not recommend."""
     if (item := predictor.spec.recommended) is None:
@@ -63,7 +67,7 @@ def recommender_of(
     settings = settings or RecommendSettings(item)
     if isinstance(model := predictor.make_model(), Recommending):
         return SourcedRecommender(predictor, model, settings, clock, most)
-    return Recommender(predictor, settings, clock, most)
+    return Recommender(predictor, settings, clock, most, random_share)
 
 
 class SourcedRecommender:
@@ -122,6 +126,11 @@ class SourcedRecommender:
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
+        if request.HasField("explore"):
+            raise BadRequestError(
+                "the model kind recommender cannot explore; remove explore from the request, or use "
+                "a model with a label and serve.recommend"
+            )
         k = request.k or min(DEFAULT_K, self._most)
         for name, size in (("k", k), ("the length of exclude", len(request.exclude))):
             if size > self._most:

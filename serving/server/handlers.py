@@ -19,6 +19,7 @@ from trilith.serving.errors import (
     WrongModelError,
 )
 from trilith.serving.exploration.messages import explore_of
+from trilith.serving.exploration.policies import Explore, SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
@@ -78,9 +79,11 @@ class ModelHandlers:
         impressions: ImpressionLog | None = None,
         turns: Turns | None = None,
         recommend: RecommendSettings | None = None,
+        random_share: float | None = None,
     ) -> None:
         """Create the handlers. new_id: Generates incident and request IDs. impressions: Logs shown items.
         turns: A compute lock shared with the server's other models. recommend: Retrieval settings.
+        random_share: See ServingConfig.
         """
         self._predictor = predictor
         self._metrics = metrics
@@ -93,6 +96,7 @@ class ModelHandlers:
         )
         self._write = ResponseWriter()
         self._new_id = new_id
+        self._random_share = random_share
         self._impressions = impressions
         # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
         # gives lower latency.
@@ -111,7 +115,7 @@ class ModelHandlers:
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explaining = threading.Lock()
         self._explanations = threading.BoundedSemaphore(MOST_EXPLANATIONS)
-        self.recommender = recommender_of(predictor, recommend, clock, max_candidates)
+        self.recommender = recommender_of(predictor, recommend, clock, max_candidates, random_share)
 
     def open(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
@@ -165,9 +169,9 @@ class ModelHandlers:
         """Warm up the fast request parser and scorer, and return whether they produced a prediction."""
         if self._direct is None:
             return False
-        found = None
+        found, wanted = None, SlateRequest(Explore(self._predictor.default_policy), "")
         for body in self._direct.rehearsals()[:most]:
-            found = self._predict_directly(self._direct.decode(body), self._clock.now_us())
+            found = self._predict_directly(self._direct.decode(body), self._clock.now_us(), wanted)
             if found is not None:
                 self._write(found, "")
         return found is not None
@@ -199,20 +203,21 @@ class ModelHandlers:
         self._check_predicts(request.model)
         self._take_turn(request.model, caller, self.turns)
         try:
+            is_set = isinstance(request, WireRequest) or request.HasField("explore")
+            named, wanted = request.explore if is_set else None, None
+            if request.places or named is not None:
+                # The request ID seeds the random choice, so a retry gets the same response.
+                request_id = request_id or self._new_id()
+                explore = explore_of(named, request.places, self._predictor.default_policy)
+                wanted = SlateRequest(explore, request_id, self._random_share)
             now_us = self._clock.now_us()
-            found = self._predict_directly(request, now_us)
+            found = self._predict_directly(request, now_us, wanted)
             query: Query | WireRequest
             if found is not None and isinstance(request, WireRequest):
                 query = request
             else:
                 query = self._query(request, now_us)
-                if isinstance(request, pb.PredictRequest) and request.HasField("explore"):
-                    # The request ID seeds the random choice, so a retry gets the same response.
-                    request_id = request_id or self._new_id()
-                    explore = explore_of(request.explore)
-                    found = self._predictor.explore(query, explore, request_id)
-                else:
-                    found = self._predictor.predict(query)
+                found = self._predictor.predict(query, wanted)
             if self._impressions is not None:
                 if isinstance(query, WireRequest) and query.event_ts_us is None:
                     query = query._replace(event_ts_us=now_us)
@@ -225,14 +230,14 @@ class ModelHandlers:
         return self._write(found, request_id)
 
     def _predict_directly(
-        self, request: WireRequest | pb.PredictRequest, now_us: int
+        self, request: WireRequest | pb.PredictRequest, now_us: int, wanted: SlateRequest | None
     ) -> Prediction | None:
         """Predict on the fast path, or return None if the request needs the general path."""
         if self._direct is None or not isinstance(request, WireRequest):
             return None
         event_ts_us = now_us if request.event_ts_us is None else request.event_ts_us
         features = self._direct.features(request, event_ts_us)
-        return None if features is None else self._predictor.predict_features(features)
+        return None if features is None else self._predictor.predict_features(features, wanted)
 
     def _query(self, request: WireRequest | pb.PredictRequest, now_us: int) -> Query:
         message = request.message() if isinstance(request, WireRequest) else request
@@ -253,7 +258,7 @@ class ModelHandlers:
             )
         finally:
             self.turns.release()
-        request_id = request.request_id
+        request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items:
             shown = replace(best.query, is_ordered=True)
             request_id = self._impressions.offer(shown, best.prediction, request_id, caller)

@@ -40,12 +40,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The non-feature columns of an impression. A feature named like POSITION takes precedence.
+# The non-feature columns of an impression. A feature named like POSITION takes precedence, unless the
+# server chose the slate and the feature has `in_requests`.
 REQUEST, ITEM, POSITION, SHOWN_AT = "request_id", "item", "position", "event_ts_us"
 SCORE, MODEL, VERSION, PROPENSITY = "score", "model_name", "model_version", "propensity"
 # Columns for exploration: the score that won the position, whether the item had the best prediction among the
 # remaining candidates, and that best prediction.
 SAMPLED, GREEDY, GREEDY_SCORE = "sampled_score", "greedy", "greedy_score"
+# With serve.random_share: 1 for a uniformly random slate, 0 for another, and null if the server chose none.
+SERVED_RANDOMLY = "served_randomly"
 RESERVED = frozenset(
     {REQUEST, SHOWN_AT, SCORE, MODEL, VERSION, PROPENSITY, SAMPLED, GREEDY, GREEDY_SCORE}
 )
@@ -119,10 +122,10 @@ class ImpressionLog:
         request_id = request_id or self._new_id()
         if not self._is_in_sample(request_id):
             return request_id
-        shown = min(query.size, self._settings.top or query.size)
+        shown = self._shown(query, prediction)
         left_s = caller.time_remaining()
         if not caller.is_active() or (left_s is not None and left_s <= 0):
-            self._metrics.impressions_unused.inc(self._shown(query, prediction))
+            self._metrics.impressions_unused.inc(shown)
             raise TooLateError
         receipt = _receipt_of(caller)
         context, candidates = query.sizes()
@@ -250,7 +253,7 @@ def impressions(
         features = None if known is None else id(known.spec)
         query = one.query
         if isinstance(query, WireRequest):
-            alike[query.columns, features].append(one)
+            alike[query.columns, explores, features].append(one)
         else:
             alike[query.context.schema, query.candidates.schema, explores, features].append(one)
     for several in alike.values():
@@ -263,9 +266,10 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     firsts = np.cumsum(sizes) - sizes
     slates = [one.prediction.slate for one in responded if one.prediction.slate is not None]
     if slates:
-        of = np.repeat(np.arange(len(slates)), [len(slate.candidates) for slate in slates])
+        places = np.array([len(slate.candidates) for slate in slates])
+        of = np.repeat(np.arange(len(slates)), places)
         order = firsts[of] + np.concatenate([slate.candidates for slate in slates])
-        ranks = np.concatenate([np.arange(len(slate.candidates)) for slate in slates])
+        ranks = np.arange(len(of)) - (np.cumsum(places) - places)[of]
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
@@ -300,7 +304,10 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
             GREEDY: np.concatenate([slate.greedy for slate in slates]).astype(np.int8),
             GREEDY_SCORE: np.concatenate([slate.greedy_scores for slate in slates]),
         }
-    if POSITION in columns:
+    if settings.has_random_share:
+        are_random = np.array([slate.is_random for slate in slates], np.int8)
+        mine[SERVED_RANDOMLY] = are_random[of] if slates else pa.nulls(len(of), pa.int8())
+    if POSITION in columns and not (slates and settings.ignores_position):
         del mine[POSITION]
     if settings.time_column is not None and settings.time_column not in {*columns, *mine}:
         # A timestamp is valid whatever the job's event_time.unit or format is.

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from trilith.base.rpc.http_calls import Double, Int64
+from trilith.serving.exploration.policies import DEVIATIONS
 
 _SCALAR = ["string", "number", "boolean", "null"]
 # Values are validated on use, where the feature's name is known.
@@ -30,6 +31,12 @@ Microseconds = Annotated[
 Score = Double | None
 
 
+class Optimistic(Struct, forbid_unknown_fields=True):
+    """The default policy: a softmax over the predictions plus `deviations` standard deviations."""
+
+    deviations: Double = DEVIATIONS
+
+
 class Thompson(Struct, forbid_unknown_fields=True):
     """Thompson sampling: ranks by scores drawn from the posterior. `scale` multiplies the uncertainty."""
 
@@ -49,12 +56,13 @@ class EpsilonGreedy(Struct, forbid_unknown_fields=True):
 
 
 class Explore(Struct, forbid_unknown_fields=True):
-    """Exploration settings. The server chooses `places` candidates to show, using one of three policies."""
+    """At most one exploration policy (default: optimistic). `places` may stand in for that of the request."""
 
+    optimistic: Optimistic | None = None
     thompson: Thompson | None = None
     ucb: Ucb | None = None
     epsilon_greedy: EpsilonGreedy | None = None
-    places: Count = 1
+    places: Count = 0
 
 
 class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -77,6 +85,12 @@ class PredictRequest(_Request, kw_only=True):
     """A request to score candidates. Each candidate maps the job's column names to feature values."""
 
     candidates: list[Features]
+    places: Annotated[
+        Count,
+        Meta(
+            description="Number of items to show. If set, the server chooses them and logs only them."
+        ),
+    ] = 0
     explore: Explore | None = None
 
 
@@ -108,6 +122,7 @@ class RecommendRequest(_TopRequest, kw_only=True):
         str | Int64 | Double,
         Meta(description="ID under which the user's events were logged before login."),
     ] = ""
+    explore: Explore | None = None
 
 
 class SimilarRequest(_TopRequest, kw_only=True):
@@ -158,7 +173,7 @@ class PredictResponse(Struct, kw_only=True, omit_defaults=True):
         dict[str, Int64], Meta(description="Number of feature IDs without an embedding, by table.")
     ]
     heads: Annotated[dict[str, list[Score]], Meta(description="Predictions by label.")] = {}
-    choices: Annotated[list[Choice], Meta(description="Items to show, if exploring.")] = []
+    choices: Annotated[list[Choice], Meta(description="Items to show, in order.")] = []
     deviations: Annotated[
         list[Score], Meta(description="Standard deviations of the log odds, if exploring.")
     ] = []

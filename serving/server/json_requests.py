@@ -41,12 +41,7 @@ class PredictDecoder:
     def __call__(self, body: bytes) -> pb.PredictRequest:
         """Convert a request body. Raises HttpError or BadRequestError."""
         requested, request = self._as_expected(body) or self._in_general(body)
-        if requested.explore is not None:
-            given = msgspec.to_builtins(requested.explore)
-            explore = {name: value for name, value in given.items() if value is not None}
-            if len(explore) > 2:
-                raise BadRequestError("explore specifies several policies; send only one")
-            request.explore.CopyFrom(pb.Explore(**explore))
+        request.places = requested.places
         set_shared(request, requested)
         return request
 
@@ -114,7 +109,13 @@ def set_shared(
     request: pb.PredictRequest | pb.RecommendRequest,
     requested: plain.PredictRequest | plain.RecommendRequest | plain.SimilarRequest,
 ) -> None:
-    """Copy the fields that all kinds of request have."""
+    """Copy the fields that several kinds of request have. Raises BadRequestError."""
+    if not isinstance(requested, plain.SimilarRequest) and requested.explore is not None:
+        given = msgspec.to_builtins(requested.explore)
+        explore = {name: value for name, value in given.items() if value is not None}
+        if len(explore) > 2:
+            raise BadRequestError("explore specifies several policies; send only one")
+        request.explore.CopyFrom(pb.Explore(**explore))
     request.model = requested.model
     request.request_id = str(requested.request_id)
     request.ignore_unknown_features = requested.ignore_unknown_features

@@ -195,6 +195,7 @@ class PredictServer(ModelServer):
             impressions=self._impressions,
             turns=turns,
             recommend=self.config.recommend,
+            random_share=self.config.random_share,
         )
 
     def _open(self) -> None:

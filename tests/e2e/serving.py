@@ -62,9 +62,9 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
         ):
             responded.append(batch)
 
-    def watch(self: Predictor, batch: Batch) -> Prediction:
+    def watch(self: Predictor, batch: Batch, wanted=None) -> Prediction:
         record(batch)
-        return predict_batch(self, batch)
+        return predict_batch(self, batch, wanted)
 
     def watch_candidates(model, candidates):
         record(candidates.inputs().batch)

@@ -135,9 +135,9 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
     predictors: list[Predictor] = []
     predict_features = Predictor.predict_features
 
-    def watch(self: Predictor, features) -> Prediction:
+    def watch(self: Predictor, *given) -> Prediction:
         predictors.append(self)
-        return predict_features(self, features)
+        return predict_features(self, *given)
 
     monkeypatch.setattr(Predictor, "predict_features", watch)
     join = {"labels": {"click": {"window": "1h"}}}

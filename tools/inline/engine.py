@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import numpy as np
 import xxhash
 
 from trilith.cluster.diagnosis import underperformance
@@ -19,6 +20,7 @@ from trilith.job.stream import open_stream
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard import Shard
 from trilith.serving.predict.predictor import Predictor
+from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.weights import ModelWeights
@@ -209,11 +211,18 @@ class _ShardWeights:
 
     def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
         self._first, self._client = shards[0], client
+        self._shards = shards
+        self._uncertain = {evidence_of(one.name): one.name for one in shards[0].spec.tables}
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        pulled = self._client.begin_pull(fids, dense=True).result()
+        stored = {name: one for name, one in fids.items() if name not in self._uncertain}
+        pulled = self._client.begin_pull(stored, dense=True).result()
+        rows = dict(pulled.rows)
+        for name in fids.keys() - stored.keys():
+            each = [one.table(self._uncertain[name]).evidence(fids[name]) for one in self._shards]
+            rows[name] = np.sum(each, axis=0)[:, None]  # only one shard has each row
         shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
-        return ModelWeights(pulled.rows, pulled.dense, {}, ModelVersion("", (shard,)))
+        return ModelWeights(rows, pulled.dense, {}, ModelVersion("", (shard,)))
 
     def when_ready(self, callback: Callable[[], None]) -> None:
         callback()

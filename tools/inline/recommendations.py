@@ -35,7 +35,11 @@ class InlineRecommender:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         serve, self._spec = engine.plan.serve, engine.predictor.spec
         found = recommender_of(
-            engine.predictor, serve.recommend, engine.clock, serve.max_candidates
+            engine.predictor,
+            serve.recommend,
+            engine.clock,
+            serve.max_candidates,
+            serve.random_share,
         )
         if found is None:
             raise SpecError(

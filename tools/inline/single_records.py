@@ -66,7 +66,7 @@ class SingleRecords:
         if found is not None:
             return [found]
         engine = self._engine
-        available = [name for name in self._columns if _value(record, name) is not None]
+        available = [name for name in self._columns if value_of(record, name) is not None]
         reader = ExampleReader(
             replace(engine.plan.examples, explode=None),
             available,
@@ -145,15 +145,9 @@ class SingleRecords:
         trained, time = self._shard.trained, self._time
         if time is None:
             return self._clock.start_us + trained.records * self._clock.step_us
-        value = _value(record, time.column)
-        if value is None:
+        if value_of(record, time.column) is None:
             return trained.event_ts_us
-        found = plain_time_us(value, time.format) if time.zone is None else None
-        if found is None:
-            rows = InputRows(_columns_of([record], [time.column]), np.zeros(1, np.int64))
-            found = int(time.extract(rows)[0])
-            for one in rows.rejections.values():
-                raise RecordsError(f"the record cannot be trained on: {one.reason} (found {value})")
+        found = time_of(record, time, "trained on")
         doubted, self._doubted_us = self._doubted_us, None
         if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
             return found
@@ -164,11 +158,26 @@ class SingleRecords:
         return trained.event_ts_us
 
 
-def _value(record: Record, column: str) -> Any:
+def time_of(record: Record, time: EventTimeSpec, use: str) -> int:
+    """Return a record's time in microseconds. Raises RecordsError, which says that it cannot be `use`."""
+    value = value_of(record, time.column)
+    found = plain_time_us(value, time.format) if time.zone is None else None
+    if found is None:
+        rows = InputRows(_columns_of([record], [time.column]), np.zeros(1, np.int64))
+        found = int(time.extract(rows)[0])
+        for one in rows.rejections.values():
+            raise RecordsError(f"the record cannot be {use}: {one.reason} (found {value})")
+    return found
+
+
+def value_of(record: Record, column: str) -> Any:
+    """Return a record's value in a column, which may be a member such as "user.id", or None."""
     return record.get(column) if column in record or "." not in column else member(record, column)
 
 
 def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
     """Return these fields of the records as columns. Raises RecordsError for a value of an unsupported type."""
-    columns = {name: values_column(name, [_value(one, name) for one in records]) for name in names}
+    columns = {
+        name: values_column(name, [value_of(one, name) for one in records]) for name in names
+    }
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})

@@ -10,6 +10,7 @@ from trilith.api.errors import warn
 from trilith.api.input_data import TableData, passes_wanted
 from trilith.api.progress_line import progress_line
 from trilith.ingest.errors import RecordsError
+from trilith.tools.inline.choices import InlineChooser
 from trilith.tools.inline.recommendations import InlineRecommender
 from trilith.tools.inline.single_records import SingleRecords
 
@@ -40,6 +41,10 @@ class Fitted:
     @cached_property
     def recommender(self) -> InlineRecommender:
         return InlineRecommender(self.engine)
+
+    @cached_property
+    def chooser(self) -> InlineChooser:
+        return InlineChooser(self.engine)
 
     def flushed(self) -> InlineEngine:
         if self._single is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import json
 import os
+import uuid
 from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -17,7 +18,7 @@ from trilith.api import saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
-from trilith.api.frames import plain_value
+from trilith.api.frames import Frame, plain_value
 from trilith.api.input_data import TableData, input_data
 from trilith.api.model_keys import (
     check_keys,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F32
     from trilith.ps.store.definition import Definition
+    from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureValue
     from trilith.tools.inline.engine import InlineEngine
@@ -84,6 +86,9 @@ class Model:
     Data may be a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records, or a path.
     """
 
+    # The model that choose() uses before any training, with the columns and types that it was built for.
+    _untrained: tuple[dict[str, type], Fitted] | None = None
+
     def __init__(
         self,
         kind: str | Mapping[str, Any] = "fm",
@@ -105,7 +110,7 @@ class Model:
         opened = self._opened(data, y, self._given)
         fitted = self._new(opened)
         fitted.train(opened, is_first=True)
-        self._fitted = fitted
+        self._fitted, self._untrained = fitted, None
         return self
 
     def partial_fit(self, data: Any, y: Any = None) -> Self:
@@ -152,6 +157,44 @@ class Model:
         heads = fitted.engine.plan.examples.label.loss.heads
         return dict(zip(heads, found, strict=True)) if heads else found[0]
 
+    def choose(
+        self,
+        context: Mapping[str, Any] | None,
+        candidates: Any,
+        places: int | None = None,
+        request_id: str | int | None = None,
+        explore: Explore | None = None,
+    ) -> Slate:
+        """Choose the candidates to show, as a server of this model would. This also works before any training.
+
+        >>> import trilith
+        >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
+        >>> model = trilith.Model(label="click", serve={"uncertainty": True}).fit(clicks)
+        >>> model.choose({}, {"item": ["chair", "lamp"]}, request_id="r1").candidates.tolist()
+        [1]
+
+        context: The features that all candidates share. Extra columns are ignored, as in the candidates.
+        candidates: A list of records, a dict of columns or a DataFrame.
+        places: The number of candidates to show. The default is that of `explore`, or else 1.
+        request_id: Seeds the random draws. Without it, each call draws anew.
+        explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models
+            choose their best predictions.
+
+        Train on the outcomes with partial_fit or learn_one. Raises BadRequestError or RecordsError.
+        """
+        self._check_predicts()
+        if not isinstance(candidates, list | tuple):
+            frame = Frame(candidates)
+            candidates = frame.table(frame.names).to_pylist()
+        shared, each = _record({} if context is None else context), [*map(_record, candidates)]
+        if not each:
+            raise RecordsError("there are no candidates to choose from; pass at least one")
+        fitted = self._fitted or self._untrained_for([shared | one for one in each])
+        fitted.flushed()
+        seed = uuid.uuid4().hex if request_id in (None, "") else str(request_id)
+        with one_blas_thread():
+            return fitted.chooser.choose(shared, each, places, explore, seed)
+
     def recommend(
         self,
         user: Any = None,
@@ -162,6 +205,8 @@ class Model:
         where: Where | None = None,
         exclude: FeatureValue = None,
         include_had: bool = False,
+        explore: Explore | None = None,
+        request_id: str | int | None = None,
     ) -> Recommendation:
         """Return the top k items, as a server of this model would. See PredictClient.recommend for the options.
 
@@ -184,7 +229,10 @@ class Model:
             raise SpecError("recommend takes one user; call it once for each user")
         else:
             context = {} if user is None else {recommender.user_column(): plain_value(user)}
-        request = recommend_request(context, k, where, exclude, session=session, guest=guest)
+        request = recommend_request(
+            context, k, where, exclude, session=session, guest=guest, explore=explore
+        )
+        request.request_id = "" if request_id is None else str(request_id)
         request.include_had = include_had
         with one_blas_thread():
             return recommender.recommend(request)
@@ -381,6 +429,13 @@ class Model:
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         job = job_of(with_tables_as_source(keys), self._folder)
         return Fitted(keys, job, saving.new_engine(plan, SystemClock(), warn))
+
+    def _untrained_for(self, records: list[dict[str, Any]]) -> Fitted:
+        """Return a cached untrained model. Its feature kinds do not bind the first training."""
+        types = {name: type(value) for one in records for name, value in one.items()}
+        if self._untrained is None or self._untrained[0] != types:
+            self._untrained = types, self._new(TableData(records, self._given, self._folder))
+        return self._untrained[1]
 
     def _first_record(self, x: Mapping[str, Any]) -> Fitted:
         """Return an untrained model whose feature kinds come from one record."""

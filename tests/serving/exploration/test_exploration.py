@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import pytest
+import xxhash
 
 from tests.serving.world import CONTEXT, DEADLINE_S, make_world
 from trilith.base.clock import ManualClock
@@ -24,7 +25,15 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import ConfigError, RequestRefusedError
-from trilith.serving.exploration.policies import EpsilonGreedy, Explore, Thompson, Ucb, choose
+from trilith.serving.exploration import policies
+from trilith.serving.exploration.policies import (
+    EpsilonGreedy,
+    Explore,
+    Optimistic,
+    Thompson,
+    Ucb,
+    choose,
+)
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.predict.query import Query
 from trilith.serving.replica.evidence import evidence_of
@@ -44,10 +53,11 @@ DEVIATIONS = np.array([0.5, 0.05, 1.0, 0.3, 0.02])
 SPEC = FeatureSpec((Categorical("user", "user", 1), MultiValued("tags", "tags", 2, pooling="mean")))
 
 
-@pytest.mark.parametrize("policy", [Thompson(), EpsilonGreedy(0.3)])
-def test_propensities_are_how_often_a_choice_is_made(policy: Policy) -> None:
+@pytest.mark.parametrize("share", [None, 0.4])
+@pytest.mark.parametrize("policy", [Optimistic(), Thompson(), Ucb(), EpsilonGreedy(0.3)])
+def test_propensities_are_how_often_a_choice_is_made(policy: Policy, share) -> None:
     """The second choice as well, given the first."""
-    slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i)) for i in range(2_000)]
+    slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i), share) for i in range(2_000)]
     reported = {
         tuple(slate.candidates[:k].tolist()): float(slate.propensities[k - 1])
         for slate in slates
@@ -60,7 +70,32 @@ def test_propensities_are_how_often_a_choice_is_made(policy: Policy) -> None:
         assert abs(found[choices] / tries - propensity) < 4 * deviation + 0.002, choices
 
 
-@pytest.mark.parametrize("policy", [Thompson(), Ucb(2.0), EpsilonGreedy(0.5)])
+@pytest.mark.parametrize("n", [6, 1_500])
+@pytest.mark.parametrize("spread", [0.0, 1.0])
+def test_the_default_policy_follows_its_formula(n, spread) -> None:
+    rng = np.random.default_rng(n)
+    for request in range(20):
+        logits, deviations = rng.integers(40, 43, n) * 1.0, spread * rng.random(n)
+        slate, left = choose(Explore(places=4), logits, deviations, str(request)), [*range(n)]
+        for one, propensity in zip(slate.candidates, slate.propensities, strict=True):
+            bounds = (logits + policies.DEVIATIONS * deviations)[left]
+            temperature = max(policies.TEMPERATURE * deviations[left][bounds.argmax()], 1e-6)
+            soft = np.exp((bounds - bounds.max()) / temperature)
+            best = logits[left] == logits[left].max()
+            g, e = policies.GREEDY_SHARE, policies.UNIFORM_SHARE
+            expected = (1 - g - e) * soft / soft.sum() + g * best / best.sum() + e / len(left)
+            assert propensity == pytest.approx(expected[left.index(one)])
+            left.remove(one)
+
+
+@pytest.mark.parametrize("seed", [0, 1], ids=["impression sample", "traffic split"])
+def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
+    ids = [str(i) for i in range(4_000) if xxhash.xxh3_64_intdigest(b"%d" % i, seed) < 1 << 62]
+    are_random = [choose(Explore(), LOGITS, DEVIATIONS, one, 0.25).is_random for one in ids]
+    assert np.mean(are_random) == pytest.approx(0.25, abs=0.05)
+
+
+@pytest.mark.parametrize("policy", [Optimistic(), Thompson(), Ucb(2.0), EpsilonGreedy(0.5)])
 def test_a_slate_repeats_nothing_and_a_request_its_slate(policy: Policy) -> None:
     for places in (1, 3, 9):
         slate, again = (
@@ -69,6 +104,19 @@ def test_a_slate_repeats_nothing_and_a_request_its_slate(policy: Policy) -> None
         assert len(set(slate.candidates.tolist())) == len(slate.candidates) == min(places, 5)
         assert slate.candidates.tolist() == again.candidates.tolist()
         assert slate.scores.tolist() == again.scores.tolist()
+
+
+@pytest.mark.parametrize(
+    ("policy", "candidates", "propensities"),
+    [
+        (Thompson(), [3, 1, 0, 2, 4], [0.26039, 0.57108, 0.66687, 0.69268, 1]),
+        (EpsilonGreedy(0.5), [3, 1, 2, 0, 4], [0.1, 0.625, 1 / 6, 0.75, 1]),
+    ],
+)
+def test_a_request_id_gives_the_slate_of_earlier_releases(policy, candidates, propensities) -> None:
+    slate = choose(Explore(policy, 5), LOGITS, DEVIATIONS, "request 7")
+    assert slate.candidates.tolist() == candidates
+    assert slate.propensities == pytest.approx(propensities, rel=1e-4)
 
 
 def test_confidence_bounds_prefer_what_is_little_known() -> None:
@@ -83,6 +131,7 @@ def test_confidence_bounds_prefer_what_is_little_known() -> None:
     [
         lambda: Ucb(-1.0),
         lambda: Ucb(0.0),
+        lambda: Optimistic(float("nan")),
         lambda: EpsilonGreedy(1.1),
         lambda: Explore(Thompson(), 0),
     ],

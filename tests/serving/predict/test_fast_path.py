@@ -146,6 +146,8 @@ _BODIES = [
         named_request({"user_id": 3}, [{"item_id": 1, "price": 1.5}, {"country": "Åland"}]),
     )
 ]
+_SLATE = pb.PredictRequest(places=300, explore={"ucb": {"deviations": 2}}).SerializeToString()
+_BODIES += [_BODIES[0] + _SLATE, _SLATE + _BODIES[1]]
 
 
 @settings(max_examples=400, deadline=None)
@@ -169,6 +171,11 @@ def test_what_is_taken_from_spoilt_bytes_is_what_protobuf_reads(data: st.DataObj
     except DecodeError:
         return
     if found is not None:
+        parsed = ways.reader.decode(bytes(body))
+        assert isinstance(parsed, WireRequest)
+        message = parsed.message()
+        assert parsed.places == message.places
+        assert parsed.explore == (message.explore if message.HasField("explore") else None)
         expected = ways.ordinarily(bytes(body))
         np.testing.assert_allclose(found.probabilities, expected.probabilities, rtol=2e-4)
         assert found.unknown_fids == expected.unknown_fids

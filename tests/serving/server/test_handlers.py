@@ -61,13 +61,13 @@ class Caller:
 class Failing(Predictor):
     """Fails for three candidates."""
 
-    def predict(self, query: Query) -> Prediction:
+    def predict(self, query: Query, wanted=None) -> Prediction:
         assert query.size != 3, "secret of the server"
-        return super().predict(query)
+        return super().predict(query, wanted)
 
-    def predict_features(self, features: RequestFeatures) -> Prediction:
+    def predict_features(self, features: RequestFeatures, wanted=None) -> Prediction:
         assert features.size != 3, "secret of the server"
-        return super().predict_features(features)
+        return super().predict_features(features, wanted)
 
 
 @dataclass

@@ -44,10 +44,10 @@ def held_up(world, monkeypatch):
     """Predictions begin, and go on once the block has ended; gives what tells that one has begun."""
     begun, go, predict = threading.Event(), threading.Event(), world.predictor.predict
 
-    def wait_then_predict(query):
+    def wait_then_predict(*given):
         begun.set()
         go.wait(DEADLINE_S)
-        return predict(query)
+        return predict(*given)
 
     monkeypatch.setattr(world.predictor, "predict", wait_then_predict)
     try:
@@ -126,7 +126,9 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
         ({**USUAL, "event_ts_us": 1_800_000_000}, "looks like seconds"),
         ({**USUAL, "event_ts_us": 1_800_000_000_000}, "looks like milliseconds"),
         ({**USUAL, "event_ts_us": 1_800_000_000 * 10**9}, "looks like nanoseconds"),
-        ({**USUAL, "explore": {}}, "field specifies no policy"),
+        ({**USUAL, "explore": {}}, "no uncertainty estimates"),
+        ({**USUAL, "places": 2, "explore": {"places": 1}}, "explore.places is 1"),
+        ({**USUAL, "places": -1}, "places"),
         ({**USUAL, "explore": {"thompson": {}, "ucb": {}}}, "several policies"),
         ({**USUAL, "candidates": [{}] * 10_001}, "accepts at most 10000"),
     ],

@@ -153,11 +153,11 @@ class BlockingPredictor(Predictor):
         self.entered = threading.Semaphore(0)
         self.resume = threading.Event()
 
-    def predict(self, query: Query) -> Prediction:
+    def predict(self, query: Query, wanted=None) -> Prediction:
         if query.size > 1:
             self.entered.release()
             assert self.resume.wait(DEADLINE_S)
-        return super().predict(query)
+        return super().predict(query, wanted)
 
 
 def test_a_stop_lets_calls_in_flight_finish_and_takes_no_more(world: World) -> None:

@@ -170,10 +170,10 @@ def test_more_candidates_than_allowed_are_rejected(world: World) -> None:
 class FailingPredictor(Predictor):
     """Fails for more than one candidate."""
 
-    def predict(self, query: Query) -> Prediction:
+    def predict(self, query: Query, wanted=None) -> Prediction:
         if query.size > 1:
             raise RuntimeError("secret of the server")
-        return super().predict(query)
+        return super().predict(query, wanted)
 
 
 def test_a_fault_is_logged_under_an_id_and_keeps_its_secrets(

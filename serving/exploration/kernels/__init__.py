@@ -1,0 +1,1 @@
+"""Numba kernels that estimate uncertainty, choose slates and compute their propensities."""

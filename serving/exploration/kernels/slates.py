@@ -1,0 +1,72 @@
+"""The kernel that fills a slate, one position at a time."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from trilith.base.arrays import F64, I64, Bool, Int
+from trilith.base.jit.decorators import brief_kernel, kernel
+from trilith.ps.kernels.hashing import mix64
+
+# Candidates without uncertainty are ranked by their logits, and ties are broken at random.
+_LEAST_TEMPERATURE = 1e-6
+# The increment of SplitMix64 (Steele et al. 2014).
+_GAMMA = np.uint64(0x9E3779B97F4A7C15)
+_TAKEN = -1.0
+
+
+@kernel
+def fill_slate(
+    logits: F64, deviations: F64, rule: F64, seed: Int, chosen: I64, greedy: Bool, out: F64
+) -> None:
+    """Draw k of n candidates by the formula of policies.Optimistic, and compute their propensities.
+
+    rule: The deviations to add, the temperature (0 picks the first highest bound), the greedy share and the
+        uniform share. seed: If negative, `chosen` (int64[k]) is given instead of drawn.
+    greedy: bool[k], as in Slate. out: 3k + n zeros. It receives the chosen bounds, the best remaining logits
+        and the propensities. The last n values end up negative for the chosen candidates only.
+    """
+    n, k = len(logits), len(chosen)
+    raised, temperature, greedy_share, uniform_share = rule[0], rule[1], rule[2], rule[3]
+    chances = out[3 * k :]
+    for place in range(k):
+        best, top, highest = -1, -1, 0.0
+        for i in range(n):
+            if chances[i] != _TAKEN:
+                if best < 0 or logits[i] > logits[best]:
+                    best = i
+                if top < 0 or logits[i] + raised * deviations[i] > highest:
+                    top, highest = i, logits[i] + raised * deviations[i]
+        width, total, ties = max(temperature * deviations[top], _LEAST_TEMPERATURE), 0.0, 0
+        for i in range(n):
+            if chances[i] != _TAKEN:
+                gap = logits[i] + raised * deviations[i] - highest
+                chances[i] = math.exp(gap / width) if temperature else 1.0 * (i == top)
+                total += chances[i]
+                ties += int(logits[i] == logits[best])
+        point = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64
+        factor, floor = (1 - greedy_share - uniform_share) / total, uniform_share / (n - place)
+        one = top
+        for i in range(n):
+            if chances[i] != _TAKEN:
+                chances[i] = chances[i] * factor + floor
+                if logits[i] == logits[best]:
+                    chances[i] += greedy_share / ties
+                if point >= 0 and chances[i] > 0:
+                    one = i
+                point -= chances[i]
+        if seed < 0:
+            one = chosen[place]
+        chosen[place], greedy[place] = one, one == best
+        out[place], out[k + place] = logits[one] + raised * deviations[one], logits[best]
+        out[2 * k + place], chances[one] = min(chances[one], 1.0), _TAKEN
+
+
+@brief_kernel
+def fill_small_slate(
+    logits: F64, deviations: F64, rule: F64, seed: Int, chosen: I64, greedy: Bool, out: F64
+) -> None:
+    """Run fill_slate() without releasing the GIL, which is faster for small requests."""
+    fill_slate(logits, deviations, rule, seed, chosen, greedy, out)
