@@ -14,8 +14,12 @@ import xxhash
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.serving.errors import ConfigError
-from trilith.serving.exploration.kernels.normal import CDF, STEPS, win_chances
-from trilith.serving.exploration.kernels.slates import fill_slate, fill_small_slate
+from trilith.serving.exploration.kernels.normal import CDF, STEPS, take_best_samples, win_chances
+from trilith.serving.exploration.kernels.slates import (
+    fill_slate,
+    fill_small_slate,
+    to_probabilities,
+)
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
@@ -28,8 +32,6 @@ _POLICY_SEED, _RANDOM_SHARE_SEED = 2, 3
 _MOST = 100.0
 # A floor on deviations, so that indistinguishable candidates are ordered at random.
 _LEAST_DEVIATION = 1e-3
-# A sample is almost never this many standard deviations from its mean.
-_FAR = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,15 +185,11 @@ def choose(
     if samples is not None:
         scores[:k] = samples
     if isinstance(policy, Thompson):
-        order = np.concatenate([chosen, (out[3 * k :] >= 0).nonzero()[0]])
-        # Even at the last position, some remaining candidate is above `low`.
-        low, high = np.sort(logits - _FAR * deviations)[-k], (logits + _FAR * deviations).max()
-        others = np.ones(STEPS + 1)
-        win_chances(logits[order], deviations[order], low, high, CDF, others, propensities)
+        win_chances(logits, deviations, chosen, CDF, np.empty(STEPS + 1), out[2 * k :])
     if random_share:
         _mix(propensities, n, random_share)
     if are_logits:
-        scores = np.exp(-np.logaddexp(0.0, -scores))
+        to_probabilities(scores)
     return Slate(chosen, scores[:k], propensities, greedy, scores[k:], is_random)
 
 
@@ -208,10 +206,11 @@ def _thompson(logits: F64, deviations: F64, k: int, key: bytes) -> tuple[I64, F6
     """Return the candidates that Thompson sampling chooses, and their samples."""
     draws, left = np.random.default_rng(xxhash.xxh3_64_intdigest(key)), logits.copy()
     chosen, samples = np.empty(k, np.int64), np.empty(k)
-    for place in range(k):
-        drawn = left + deviations * draws.standard_normal(len(left))
-        chosen[place] = one = drawn.argmax()
-        samples[place], left[one] = drawn[one], -np.inf
+    at_once = BRIEF // len(left) + 1
+    for place in range(0, k, at_once):
+        part = chosen[place : place + at_once]
+        noise = draws.standard_normal(len(part) * len(left))
+        take_best_samples(left, deviations, noise, part, samples[place:])
     return chosen, samples
 
 

@@ -49,9 +49,11 @@ def candidates_uncertainty(
         return None
     evidence = source.read({name: candidates.fids}).rows[name].ravel()
     prior = _prior_variance(stores[name], len(fields))
-    gains = _gains(candidates.dense, len(fields))[candidates.order]
+    gains = _gains(candidates.dense, len(fields))
     found = Uncertainty(np.zeros(candidates.size), np.zeros(candidates.size))
-    candidate_deviations(evidence, prior, gains, candidates.shared, candidates.places, *found)
+    candidate_deviations(
+        evidence, prior, gains, candidates.order, candidates.shared, candidates.places, *found
+    )
     return found
 
 
@@ -74,16 +76,18 @@ def uncertainty(
     evidence = source.read(wanted).rows
     n, fields = inputs.batch.size, layout.fields
     gains = _gains(inputs.dense, len(fields))
+    variances = {
+        table: 1
+        / (1 / _prior_variance(stores[name], len(fields)) + evidence[name][:, 0].astype(np.float64))
+        for table, name in tables.items()
+    }
     whole, own = np.zeros(n), np.zeros(n)
     for field, gain in zip(fields, gains.tolist(), strict=True):
         if field.is_attended:  # its weights are not part of the logit
             continue
-        name = tables[field.table]
-        prior = _prior_variance(stores[name], len(fields))
-        variances = gain / (1 / prior + evidence[name][:, 0].astype(np.float64))
         lookup = inputs.lookups[field.table]
         places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
-        each = variances[places]
+        each = (1 + gain) * variances[field.table][places]
         if offsets is not None:
             each = _pooled(each, offsets, is_mean=field.pooling == "mean")
         whole += each
@@ -92,10 +96,10 @@ def uncertainty(
     return Uncertainty(np.sqrt(whole), np.sqrt(own))
 
 
-def _gains(dense: Mapping[str, F32], fields: int) -> F64:
-    """Return each feature's learned step-size multiplier (float64[fields]); see ps.optimizers.Kalman."""
+def _gains(dense: Mapping[str, F32], fields: int) -> F32:
+    """Return each feature's learned step-size multiplier minus 1 (float32[fields]); see ps.optimizers.Kalman."""
     known = dense.get(GAINS)
-    return np.ones(fields) if known is None else 1 + known[1:, 0].astype(np.float64)
+    return np.zeros(fields, np.float32) if known is None else known[1:, 0].copy()
 
 
 def _prior_variance(made: StoreFactory, fields: int) -> float:
@@ -115,7 +119,7 @@ def _pooled(variances: F64, offsets: I64, *, is_mean: bool) -> F64:
 def _is_shared(places: I64, offsets: I64 | None, n: int) -> bool:
     """Return whether all examples have the same rows for a field."""
     if offsets is None:
-        return bool((places == places[0]).all())
+        return places[1:].tobytes() == places[:-1].tobytes()
     length = len(places) // n
     return bool(
         (np.diff(offsets) == length).all() and (places.reshape(n, length) == places[:length]).all()

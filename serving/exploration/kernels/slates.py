@@ -1,4 +1,4 @@
-"""The kernel that fills a slate, one position at a time."""
+"""Kernels that fill a slate, one position at a time."""
 
 from __future__ import annotations
 
@@ -62,6 +62,13 @@ def fill_slate(
         chosen[place], greedy[place] = one, one == best
         out[place], out[k + place] = logits[one] + raised * deviations[one], logits[best]
         out[2 * k + place], chances[one] = min(chances[one], 1.0), _TAKEN
+
+
+@brief_kernel
+def to_probabilities(logits: F64) -> None:
+    """Apply the sigmoid in place."""
+    for i in range(len(logits)):
+        logits[i] = 1 / (1 + math.exp(-logits[i]))
 
 
 @brief_kernel
