@@ -90,6 +90,9 @@ def _progress(process: JoinerProcess) -> str:
         "actions": counts.actions,
         "late": counts.actions_late,
         "without an impression": counts.actions_alone,
+        "reports of shown items": counts.reports,
+        "reports missing": counts.reports_missing,
+        "reports unmatched": counts.reports_unmatched,
     }
     always = {"impressions", "examples", "waiting", "actions"}
     return ", ".join(f"{n:,} {what}" for what, n in reported.items() if n or what in always)

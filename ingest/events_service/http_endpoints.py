@@ -30,7 +30,7 @@ from trilith.ingest import events_pb2 as pb
 from trilith.ingest.events_service.relay import EventsRelay, RelayError
 from trilith.ingest.events_service.server import EventsLimits
 from trilith.ingest.events_service.settings import EventsServiceSection
-from trilith.ingest.joiner.spec import UNUSED
+from trilith.ingest.joiner.spec import ACTION, REPORT, UNUSED
 from trilith.model.canonical import text_of
 
 # How long a request without a deadline waits for the service, such as during a handover.
@@ -70,6 +70,22 @@ class Feedback(Struct, forbid_unknown_fields=True):
     ] = None
 
 
+class Shown(Struct, forbid_unknown_fields=True):
+    """The items that a user was shown from the response to a request with will_report."""
+
+    request_id: Annotated[str | Int64, Meta(description="The response's request_id.")]
+    items: Annotated[
+        list[str | Int64 | Double | bool | None],
+        Meta(
+            description="The items in display order, as identified by serve.impressions.item. null stands "
+            "for an item that was not a candidate."
+        ),
+    ]
+    event_ts_us: Annotated[
+        Int64 | None, Meta(description="Microseconds since the Unix epoch. 0 or null means now.")
+    ] = None
+
+
 class Appended(Struct, omit_defaults=True):
     """Confirmation that the records are durable. `is_repeated` is true if the request was a retry."""
 
@@ -83,11 +99,13 @@ class _AnyObject(Struct, gc=False):
 
 
 _Feedbacks = Feedback | list[Feedback]
+_Reports = Shown | list[Shown]
 _Records = Annotated[
     dict[str, Any] | list[dict[str, Any]],
     Meta(description="A record, an array, or JSON lines. event_ts_us defaults to now."),
 ]
 _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
+_REPORTS: "msgspec.json.Decoder[_Reports]" = msgspec.json.Decoder(_Reports)
 _OBJECTS = msgspec.json.Decoder(list[_AnyObject])
 _ELEMENTS = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -149,6 +167,16 @@ def events_over_http(
             lambda call: append(call, actions, partial(_feedback_lines, now_us=clock.now_us())),
             Appended,
             _Feedbacks,
+            _ONCE,
+        ),
+        Endpoint(
+            "POST",
+            "/v1/shown",
+            "Shown",
+            "Report which candidates of a request were shown, and in which order.",
+            lambda call: append(call, actions, partial(_report_lines, now_us=clock.now_us())),
+            Appended,
+            _Reports,
             _ONCE,
         ),
         Endpoint(
@@ -219,6 +247,17 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
             why = f"missing required field `item`; only the action {UNUSED} may omit it"
             raise HttpError("INVALID_ARGUMENT", why)
     return msgspec.json.Encoder().encode_lines(several)
+
+
+def _report_lines(body: bytes, now_us: int) -> bytes:
+    """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
+    said = decoded_json(_REPORTS, body)
+    several = said if isinstance(said, list) else [said]
+    for one in several:
+        one.event_ts_us = one.event_ts_us or now_us
+        one.items = [text_of(item) if isinstance(item, float) else item for item in one.items]
+    records = [{ACTION: REPORT, **msgspec.structs.asdict(one)} for one in several]
+    return msgspec.json.Encoder().encode_lines(records)
 
 
 def _record_lines(body: bytes) -> bytes:

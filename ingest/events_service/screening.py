@@ -13,8 +13,8 @@ import pyarrow.types as pt
 from trilith.base.rpc.json_bodies import folded
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
-from trilith.ingest.joiner.spec import ACTION, ITEM, REQUEST, TIME, UNUSED, VALUE
-from trilith.model.arrow import empty_text, nulls, plain
+from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
+from trilith.model.arrow import empty_text, is_list, nulls, plain
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
 from trilith.model.numbers import numbers_of
@@ -209,7 +209,7 @@ def _of_actions(
         yield one._replace(rows=one.rows & ~is_update) if one.reason.startswith(REQUEST) else one
     joined, missing = joined & ~is_update, missing & ~is_update
     yield from _misspelled(records, (ACTION, VALUE))
-    unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED})
+    unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))
     yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
     reason = (
@@ -223,8 +223,13 @@ def _of_actions(
         yield UnusableRecords(
             rows, f"{VALUE} {_first(records, VALUE, rows)} is not a finite number"
         )
+    reports = joined & _is_action(records, {REPORT} - rules.label_actions)
+    if reports.any():
+        has_lists = ITEMS in records.schema.names and is_list(records[ITEMS].type)
+        reason = f"the action {REPORT} needs {ITEMS}, a list of the shown items in display order"
+        yield UnusableRecords(reports & (_missing(records, ITEMS) | (not has_lists)), reason)
     if rules.item is not None:
-        yield from _of_items(records, rules, joined)
+        yield from _of_items(records, rules, joined & ~reports)
 
 
 def _of_items(records: pa.RecordBatch, rules: JoinRules, joined: Bool) -> Iterator[UnusableRecords]:

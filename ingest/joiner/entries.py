@@ -95,6 +95,15 @@ class JoinEntries:
         self._heads[new] = -1
         return found
 
+    def first_of_each(self, entries: I32) -> I64:
+        """Return the index of the first occurrence of each entry that has no impression yet."""
+        new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
+        own, places = entries[new], self.places
+        # With repeated indices, NumPy keeps the last value assigned.
+        places[own[::-1]] = new[::-1]
+        first: I64 = new[places[own] == new]
+        return first
+
     def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
         """Store user actions, each with the index of its (request, item) entry and of its label."""
         begin = self._actions.add(entries, labels, values, times_us)

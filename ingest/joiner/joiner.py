@@ -4,7 +4,8 @@ Each impression yields exactly one example. Some join policies later add at most
 label. The labels reflect the actions within their windows, however the records are ordered or duplicated.
 Arrival order only breaks ties between actions with the same event time. Records that are more than
 JoinSpec.remember_us late are counted and dropped. Nothing more is written for an impression once the client
-has reported it as not shown.
+has reported it as not shown. Candidates that wait for a report of shown items (reports.py) become
+impressions when they are reported.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ from trilith.ingest.joiner.entries import (
     JoinEntries,
 )
 from trilith.ingest.joiner.examples import DueExamples, counters_of, examples_of, in_order
-from trilith.ingest.joiner.keys import in_part, keys_of
+from trilith.ingest.joiner.keys import in_part, is_request, keys_of
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
+    REPORTED,
     UNUSED_ITEM,
     UNUSED_REQUEST,
     JoinCounts,
@@ -35,17 +37,20 @@ from trilith.ingest.joiner.records import (
     NewImpressions,
     actions_for,
     event_times,
+    reports_in,
     unused_in,
 )
+from trilith.ingest.joiner.reports import HeldCandidates
 from trilith.ingest.joiner.segments import Segments
-from trilith.ingest.joiner.spec import UNUSED
+from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST, NEVER
+from trilith.model.arrow import nulls
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from trilith.base.arrays import I32, I64, Bool
+    from trilith.base.arrays import I32, I64, U64, Bool
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.joiner.written_keys import Spill
 
@@ -60,12 +65,11 @@ class Joined:
 
     examples: Labeled impressions and label corrections, interleaved in time order to avoid biasing training.
     gone: The numbers of the storage segments that are no longer needed.
-    The caller must save the new impressions (`shown`), their columns (`rows`) and the new actions (`acted`).
+    The caller must save the new impressions with their columns (`shown`), and the new actions (`acted`).
     """
 
     examples: pa.RecordBatch | None
-    shown: NewImpressions | None
-    rows: pa.RecordBatch | None
+    shown: list[tuple[NewImpressions, pa.RecordBatch]]
     acted: NewActions | None
     gone: list[int]
 
@@ -96,6 +100,10 @@ class Joiner:
         # The first half of the key of an unused item; the second half for an unused request.
         self._unused = WrittenKeys(spec.close_us + spec.remember_us)
         self._takes_unused = all(label.action != UNUSED for label in spec.labels)
+        self._takes_reports = all(label.action != REPORT for label in spec.labels)
+        self._held = HeldCandidates(spec, self.segments)
+        # The impressions that the current step has stored.
+        self._stored: list[tuple[NewImpressions, pa.RecordBatch]] = []
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
         self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
@@ -117,15 +125,21 @@ class Joiner:
             streams have ended. If that completes many examples, they are returned over several calls.
         latest_us: Records with a later event time are unusable.
         """
-        self._latest_us = latest_us
-        n = impressions.num_rows if impressions is not None else 0
+        self._latest_us, self._stored = latest_us, []
+        arrived = [] if impressions is None else self._read(impressions)
+        reports = None if actions is None else self._read_reports(actions)
+        if reports is not None:
+            arrived += self._held.impressions(self._held.report(reports))
+        n = sum(len(keys) for _, keys, _ in arrived)
         n += actions.num_rows * len(self.spec.labels) if actions is not None else 0
         self._entries.reserve(n)
-        shown, rows, new = (None, None, _NONE) if impressions is None else self._show(impressions)
+        shown = [new for one in arrived if (new := self._show(*one)) is not None]
         acted, touched = self._act(actions) if actions is not None else (None, _NONE)
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
-        counters = [] if self.spec.tallied is None else self._count(rows, new, touched)
+        if reports is not None:
+            acted = reports if acted is None else acted.followed_by(reports)
+        counters = [] if self.spec.tallied is None else self._count(shown, touched)
         # Windows include their end, and more records may still arrive at the watermark itself.
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         self.watermark_us = max(
@@ -135,9 +149,13 @@ class Joiner:
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
             examples += self._correct(np.unique(np.concatenate([touched, *written])))
+        if self.counts.candidates or self.counts.reports:
+            unreported, unmatched = self._held.expire(self.watermark_us)
+            self.counts.reports_missing += int((~self._unused.contains_ever(unreported)).sum())
+            self.counts.reports_unmatched += unmatched
         self._written.forget(self.oldest_us)
         self._unused.forget(self.oldest_us)
-        return Joined(in_order(examples), shown, rows, acted, self.segments.take_gone())
+        return Joined(in_order(examples), self._stored, acted, self.segments.take_gone())
 
     def restore_shown(self, shown: NewImpressions, written: Bool, ended: Bool) -> None:
         """Restore a saved group of impressions. Call this after setting the watermark, before
@@ -146,22 +164,31 @@ class Joiner:
         `written` marks the impressions whose example was written, and `ended` those that need no more output.
         """
         table, spec = self._entries, self.spec
-        ended = ended | (written & (not spec.corrects))
+        held, expired = shown.is_held & ~ended, shown.where(shown.is_held & ended)
+        self._held.hold(shown.where(held), np.flatnonzero(held))
+        requests, first = np.unique(expired.keys[:, 1], return_index=True)
+        self._written.add(requests, expired.shown_us[first])
+        places = np.flatnonzero(~shown.is_held)
+        shown, written = shown.where(~shown.is_held), written[places]
+        ended = ended[places] | (written & (not spec.corrects))
         entries = table.find(shown.keys)
-        self._place(entries, shown, 0)
+        self._place(entries, shown, places)
         table.phase[entries] = np.where(ended, ENDED, np.where(written, WRITTEN, WAITING))
         open_again = written & ~ended
         table.set_due(entries[open_again], shown.shown_us[open_again] + spec.close_us)
         table.set_due(entries[ended], np.full(np.count_nonzero(ended), NEVER))
         self.waiting -= int(np.count_nonzero(ended | written))
         self._written.add(shown.keys[ended, 0], shown.shown_us[ended])
-        self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
+        self.segments.restore(shown.segment, int(np.count_nonzero(~ended) + held.sum()))
 
     def restore_acted(self, acted: NewActions) -> None:
         """Restore saved actions. Call this after all impressions are restored."""
-        is_report = acted.labels >= UNUSED_ITEM
-        self._record_unused(acted.where(is_report))
-        acted = acted.where(~is_report)
+        self._record_unused(acted.where(acted.labels >= UNUSED_ITEM))
+        reports = acted.where(acted.labels == REPORTED)
+        if len(reports.keys):
+            # The reports of expired candidates must not count as unmatched.
+            self._held.report(reports.where(~self._written.contains_ever(reports.keys[:, 1])))
+        acted = acted.where(acted.labels < REPORTED)
         entries = self._entries.find(acted.keys)
         open_still = self._entries.phase[entries] != ENDED
         self._link(entries[open_still], acted.where(open_still))
@@ -169,6 +196,7 @@ class Joiner:
     def restore_reported(self) -> None:
         """Recompute which actions were counted, written or expired. Call this after restore_acted()."""
         table = self._entries
+        self._held.expire(self.watermark_us)
         if self.spec.tallied is not None:
             self._new_actions(np.flatnonzero(table.phase[: table.used] != ENDED).astype(np.int32))
         due = table.take_due(self.watermark_us)
@@ -187,18 +215,45 @@ class Joiner:
         """The event time before which impressions are no longer remembered for duplicate detection."""
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
-    def _show(
-        self, records: pa.RecordBatch
-    ) -> tuple[NewImpressions | None, pa.RecordBatch | None, I32]:
+    def _read(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
+        """Return the usable impressions with their keys and times, and hold those that await a report."""
         keys, good = keys_of(records)
         if self._parts > 1:
             own = in_part(keys, self._part, self._parts)
             records, keys, good = where(records, own), keys[own], good[own]
         shown_us, timed = event_times(records, self._latest_us)
         usable = good & timed
-        self.counts.impressions += len(usable)
-        self.counts.unusable_impressions += int(np.count_nonzero(~usable))
-        ended = np.flatnonzero(usable & (shown_us <= self.watermark_us - self.spec.close_us))
+        unusable, reported = int(np.count_nonzero(~usable)), []
+        self.counts.impressions += unusable
+        self.counts.unusable_impressions += unusable
+        if PLANNED in records.schema.names:
+            rows = np.flatnonzero(usable & ~nulls(records[PLANNED]))
+            usable[rows] = False
+            self.counts.candidates += len(rows)
+            if len(rows := rows[self._held.unseen(keys[rows])]):
+                held, _, places = self._store(records, keys, shown_us, rows, is_held=True)
+                reported = self._held.impressions(self._held.hold(held, places))
+        if not usable.all():
+            records, keys, shown_us = where(records, usable), keys[usable], shown_us[usable]
+        return [(records, keys, shown_us), *reported]
+
+    def _read_reports(self, records: pa.RecordBatch) -> NewActions | None:
+        found = reports_in(records, self._latest_us) if self._takes_reports else None
+        if found is None:
+            return None
+        reports, usable = found
+        own = in_part(reports.keys, self._part, self._parts)
+        self.counts.reports += int(np.count_nonzero(own & usable & is_request(reports.keys)))
+        self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
+        return reports.where(own & usable)
+
+    def _show(
+        self, records: pa.RecordBatch, keys: U64, shown_us: I64
+    ) -> tuple[pa.RecordBatch, I32] | None:
+        """Add impressions to the join table. Return the new ones with their entries, if there are any."""
+        usable = np.ones(len(keys), np.bool_)
+        self.counts.impressions += len(keys)
+        ended = np.flatnonzero(shown_us <= self.watermark_us - self.spec.close_us)
         if len(ended):
             too_late = shown_us[ended] <= self.oldest_us
             known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
@@ -207,34 +262,34 @@ class Joiner:
             usable[ended[too_late | known]] = False
         rows = np.flatnonzero(usable)
         entries = self._entries.find(keys[rows])
-        first = self._first_of_each(entries)
+        first = self._entries.first_of_each(entries)
         self.counts.duplicates += len(rows) - len(first)
         if not len(first):
-            return None, None, _NONE
-        rows, entries = rows[first], entries[first]
+            return None
+        shown, new, places = self._store(records, keys, shown_us, rows[first], is_held=False)
+        entries = entries[first]
+        self._place(entries, shown, places)
+        return new, entries
+
+    def _store(
+        self, records: pa.RecordBatch, keys: U64, shown_us: I64, rows: I64, *, is_held: bool
+    ) -> tuple[NewImpressions, pa.RecordBatch, I64]:
+        """Store some rows in a segment. Return them, their columns and their places in the segment."""
         # A slice of a larger batch would keep all of it in memory.
         is_whole = len(rows) == records.num_rows
         is_whole = is_whole and records.get_total_buffer_size() < 1.1 * records.nbytes
         new = records if is_whole else records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
-        shown = NewImpressions(segment, keys[rows], shown_us[rows])
-        self._place(entries, shown, begin)
-        return shown, new, entries
+        shown = NewImpressions(segment, keys[rows], shown_us[rows], np.full(len(rows), is_held))
+        self._stored.append((shown, new))
+        return shown, new, np.arange(begin, begin + len(rows))
 
-    def _first_of_each(self, entries: I32) -> I64:
-        new = np.flatnonzero(self._entries.shown_us[entries] == NOT_SHOWN)
-        own, places = entries[new], self._entries.places
-        # With repeated indices, NumPy keeps the last value assigned.
-        places[own[::-1]] = new[::-1]
-        first: I64 = new[places[own] == new]
-        return first
-
-    def _place(self, entries: I32, shown: NewImpressions, begin: int) -> None:
+    def _place(self, entries: I32, shown: NewImpressions, places: I64) -> None:
         """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
         table.shown_us[entries] = shown.shown_us
         table.segments[entries] = shown.segment
-        table.places[entries] = np.arange(begin, begin + len(entries), dtype=np.int32)
+        table.places[entries] = places
         wait_us = self.spec.write_us
         at_once = np.full(len(entries), BEFORE_ALL)
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
@@ -292,16 +347,18 @@ class Joiner:
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
 
-    def _count(self, rows: pa.RecordBatch | None, new: I32, touched: I32) -> list[DueExamples]:
+    def _count(self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32) -> list[DueExamples]:
         table, counters = self._entries, []
-        is_used = ~self._is_unused(new)
-        if rows is not None and is_used.any():
-            if not is_used.all():
-                rows, new = where(rows, is_used), new[is_used]
+        for records, entries in shown:
+            is_used = ~self._is_unused(entries)
+            if not is_used.any():
+                continue
+            rows, new = records if is_used.all() else where(records, is_used), entries[is_used]
+            touched = np.concatenate([new[table.has_actions(new)], touched])
             shape = (len(new), len(self.spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
             counters.append(counters_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
-        entries = np.unique(np.concatenate([new[table.has_actions(new)], touched]))
+        entries = np.unique(touched)
         entries = entries[~self._is_unused(entries)]
         return counters + self._outcomes(*self._new_actions(entries))
 

@@ -37,6 +37,16 @@ def keys_of(records: pa.RecordBatch) -> tuple[U64, Bool]:
     return keys, has_request
 
 
+def request_keys(keys: U64) -> U64:
+    """Return keys that stand for the whole requests of these keys. Their halves are equal."""
+    return np.repeat(keys[:, 1:], 2, axis=1)
+
+
+def is_request(keys: U64) -> Bool:
+    """Return a mask of the keys that request_keys() made."""
+    return np.equal(keys[:, 0], keys[:, 1])
+
+
 def hashes_of(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
     """Hash a column's values as strings. Return uint64[n, 2], and bool[n], whether each record has a value."""
     n = records.num_rows

@@ -23,7 +23,7 @@ from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, UNUSED_ITEM
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, REPORTED
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
@@ -56,6 +56,14 @@ _TAKE_S = 0.05
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (ADR 0105).
 _LONGEST_GATHER_S = 0.1
+# A warning is logged when its count first grows, and again whenever the count has doubled.
+_WARNINGS = {
+    "reports_missing": "%d requests set will_report, but no report of their shown items arrived within the "
+    "label window, so they are not trained on; send the report, or remove will_report",
+    "reports_unmatched": "%d reports of shown items were ignored in whole or in part; set will_report in the "
+    "request, list only its candidates, and report within the label window. Requests that "
+    "serve.impressions.sample leaves out also count here",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +142,7 @@ class JoinerProcess:
             self._store.close()
             raise
         self._changes = Changes()
+        self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
         # The records that were read but not joined yet, by stream. A stream's batches have one schema.
         self._gathered: dict[str, list[pa.RecordBatch]] = {}
@@ -237,6 +246,10 @@ class JoinerProcess:
         self._changes.add(joined)
         if joined.examples is not None:
             self._unwritten_bytes += joined.examples.nbytes
+        for name, message in _WARNINGS.items():
+            if (count := getattr(self.counts, name)) >= self._warn_at[name]:
+                self._warn_at[name] = 2 * count
+                logger.warning(message, count)
 
     def _pass_updates(self, actions: pa.RecordBatch) -> pa.RecordBatch:
         """Queue the catalog updates among the actions for the next commit, and return the other actions."""
@@ -361,7 +374,7 @@ def _renumbered(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> N
     if names == [*labels]:
         return actions
     now = np.arange(256)
-    now[:UNUSED_ITEM] = -1
+    now[:REPORTED] = -1
     now[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
     numbers = now[actions.labels]
     return actions._replace(labels=numbers.astype(np.uint8)).where(numbers >= 0)

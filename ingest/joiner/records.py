@@ -10,9 +10,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.ingest.arrow import arrow_array
-from trilith.ingest.joiner.keys import keys_of
-from trilith.ingest.joiner.spec import ACTION, ITEM, TIME, UNUSED, VALUE
-from trilith.model.arrow import empty_text, filled_words, nulls
+from trilith.ingest.joiner.keys import keys_of, request_keys
+from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
+from trilith.model.arrow import empty_text, filled_words, lists_of, nulls, plain, take
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 
@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 
 # Far enough from the int64 limits that adding a window cannot overflow.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
-# Stands in NewActions.labels for the action UNUSED of one item, or of a whole request. Real labels have lower numbers.
-UNUSED_ITEM, UNUSED_REQUEST = 254, 255
+# These stand in NewActions.labels for the action REPORT, and for the action UNUSED of one item or of a whole
+# request. Real labels have lower numbers.
+REPORTED, UNUSED_ITEM, UNUSED_REQUEST = 253, 254, 255
 
 
 @dataclass(slots=True)
@@ -36,6 +37,10 @@ class JoinCounts:
     counts impressions that the client reported as not shown. `actions` counts an action once per matching
     label. `actions_late` arrived after their impression's label windows had closed. `actions_alone` have no
     known impression, because it never arrived or its windows closed before a restart.
+
+    `candidates` were logged to wait for one of the `reports` of shown items, and count as impressions only once
+    reported. `reports_missing` counts the requests whose report did not arrive in time. `reports_unmatched`
+    counts the reports whose request, or one of whose items, was not waiting.
     """
 
     impressions: int = 0
@@ -49,6 +54,10 @@ class JoinCounts:
     examples: int = 0
     corrections: int = 0
     discarded: int = 0
+    candidates: int = 0
+    reports: int = 0
+    reports_missing: int = 0
+    reports_unmatched: int = 0
 
     @property
     def waiting(self) -> int:
@@ -58,11 +67,21 @@ class JoinCounts:
 
 
 class NewImpressions(NamedTuple):
-    """Newly read impressions: their storage segment, join keys (uint64[n, 2]) and event times."""
+    """Newly read impressions: their storage segment, join keys (uint64[n, 2]) and event times.
+
+    is_held: Marks the candidates that wait for a report of shown items.
+    """
 
     segment: int
     keys: U64
     shown_us: I64
+    is_held: Bool
+
+    def where(self, mask: Bool) -> NewImpressions:
+        """Return the impressions selected by a mask."""
+        return NewImpressions(
+            self.segment, self.keys[mask], self.shown_us[mask], self.is_held[mask]
+        )
 
 
 class NewActions(NamedTuple):
@@ -112,9 +131,7 @@ def actions_for(
 
 def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of responses not shown, with a mask of the valid ones. None if absent."""
-    if ACTION not in records.schema.names:
-        return None
-    rows = np.flatnonzero(_equal(texts(records[ACTION])[0], UNUSED))
+    rows = _rows_with(records, UNUSED)
     if not len(rows):
         return None
     records = records.take(arrow_array(rows))
@@ -124,6 +141,39 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool
     if ITEM in records.schema.names:
         labels[~empty_text(texts(records[ITEM])[0])] = UNUSED_ITEM
     return NewActions(keys, labels, np.ones(len(rows)), times_us), has_request & timed
+
+
+def reports_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
+    """Extract clients' reports of shown items, with a mask of the valid ones. None if absent.
+
+    A report yields one action for its request (see request_keys), and one per item, whose value is its position.
+    """
+    rows = _rows_with(records, REPORT)
+    if not len(rows):
+        return None
+    records = records.take(arrow_array(rows))
+    keys, usable = keys_of(records)
+    times_us, timed = event_times(records, latest_us)
+    column = plain(records[ITEMS]) if ITEMS in records.schema.names else pa.nulls(len(rows))
+    usable &= timed & ~nulls(column)
+    keys, of, positions = request_keys(keys), np.arange(len(rows)), np.zeros(len(rows))
+    if usable.any():
+        lists = lists_of(column)
+        items, offsets = lists.values, lists.offsets
+        owners = np.repeat(of, np.diff(offsets))
+        at = np.flatnonzero(usable[owners] & ~nulls(items))
+        owners = owners[at]
+        listed = {REQUEST: take(records[REQUEST], owners), ITEM: take(items, at)}
+        keys = np.concatenate([keys, keys_of(pa.RecordBatch.from_pydict(listed))[0]])
+        of, positions = np.append(of, owners), np.append(positions, at - offsets[owners])
+    labels = np.full(len(of), REPORTED, np.uint8)
+    return NewActions(keys, labels, positions, times_us[of]), usable[of]
+
+
+def _rows_with(records: pa.RecordBatch, action: str) -> I64:
+    if ACTION not in records.schema.names:
+        return np.empty(0, np.int64)
+    return np.flatnonzero(_equal(texts(records[ACTION])[0], action))
 
 
 def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch:

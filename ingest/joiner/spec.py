@@ -13,6 +13,12 @@ REQUEST, ITEM, ACTION, VALUE, TIME = "request_id", "item", "action", "value", "e
 CORRECTS, WEIGHT, SCORE = "corrects", "weight", "score"
 # The action by which a client reports that it did not use a response, unless a label has this action.
 UNUSED = "unused"
+# The action by which a client reports what it showed, unless a label has this action, and its list of items.
+REPORT, ITEMS = "shown_items", "items"
+# An impression with a value in this column waits for a report: its position in the server's slate, or -1.
+PLANNED = "position_before_report"
+# The columns that a report changes.
+POSITION, PROPENSITY = "position", "propensity"
 # The cap on a correction's weight, however confident the model was.
 MOST_WEIGHT = 100.0
 

@@ -39,9 +39,13 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.joiner import Joined
     from trilith.ps.stream import Positions
 
-_VERSION = 3
+# Only a joiner that has met reports of shown items writes version 4, so that others can be downgraded.
+_VERSION, _WITH_REPORTS = 3, 4
+_REPORT_COUNTS = ("candidates", "reports", "reports_missing", "reports_unmatched")
 # Version 2 lacks some fields, whose defaults describe it.
-_READABLE = (2, _VERSION)
+_READABLE = (2, _VERSION, _WITH_REPORTS)
+# Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
+_HELD_US = AFTER_ALL - BEFORE_ALL
 # LMDB maps its file into memory. The map grows with the data, since address space may be limited.
 _FIRST_MAP_BYTES = 64 << 20
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
@@ -109,7 +113,12 @@ class JoinState:
     partitioner: str | None = None
 
     def encode(self) -> bytes:
-        packed: bytes = msgpack.packb({"version": _VERSION, **asdict(self)})
+        found = {"version": _WITH_REPORTS, **asdict(self)}
+        if not any(found["counts"][name] for name in _REPORT_COUNTS):
+            found["version"] = _VERSION
+            for name in _REPORT_COUNTS:
+                del found["counts"][name]
+        packed: bytes = msgpack.packb(found)
         return packed
 
     @classmethod
@@ -150,8 +159,7 @@ class Changes:
         self.examples: list[pa.RecordBatch] = []
 
     def add(self, joined: Joined) -> None:
-        if joined.shown is not None and joined.rows is not None:
-            self.shown.append((joined.shown, joined.rows))
+        self.shown += joined.shown
         self.acted += [] if joined.acted is None else [joined.acted]
         self.examples += [] if joined.examples is None else [joined.examples]
         self.gone += joined.gone
@@ -260,14 +268,17 @@ class JoinStore:
                     np.frombuffer(b"".join(_pieces(transaction, kind, number)), dtype)
                     for kind, dtype in ((_KEYS, _KEY), (_ACTIONS, _ACTION))
                 )
-                self._record(_KEYS, number, shown["shown_us"])
+                is_held = shown["shown_us"] > AFTER_ALL
+                shown_us = shown["shown_us"] - is_held * _HELD_US
+                self._record(_KEYS, number, shown_us)
                 self._record(_ACTIONS, number, acted["time_us"])
                 yield SavedSegment(
                     number,
                     NewImpressions(
                         number,
                         np.stack([shown["low"], shown["high"]], axis=1),
-                        shown["shown_us"].copy(),
+                        shown_us,
+                        is_held,
                     ),
                     NewActions(
                         np.stack([acted["low"], acted["high"]], axis=1),
@@ -300,7 +311,7 @@ class JoinStore:
             for shown, _ in changes.shown:
                 keys = np.empty(len(shown.keys), _KEY)
                 keys["low"], keys["high"] = shown.keys.T
-                keys["shown_us"] = shown.shown_us
+                keys["shown_us"] = shown.shown_us + shown.is_held * _HELD_US
                 self._add(transaction, _KEYS, shown.segment, keys.tobytes())
                 self._record(_KEYS, shown.segment, shown.shown_us)
             for acted in changes.acted:

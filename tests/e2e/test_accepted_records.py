@@ -121,6 +121,8 @@ def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Pa
         ({}, "actions", CLICK, {"request_id": ""}, "request_id is missing"),
         ({}, "actions", CLICK, {"request_id": None, "RequestId": "r"}, "name it 'request_id'"),
         ({}, "actions", CLICK, {"item": None}, "item is missing"),
+        ({}, "actions", CLICK, {"action": "shown_items"}, "needs items, a list"),
+        ({}, "actions", CLICK, {"action": "shown_items", "items": "a,b"}, "needs items, a list"),
         ({}, "actions", CLICK, {"value": "high"}, "not a finite number"),
         (
             {"serve": {"impressions": {}}},
@@ -156,6 +158,7 @@ def test_only_the_unusable_record_is_found(
     ("sections", "stream", "record"),
     [
         ({}, "actions", {"request_id": "r", "action": "unused"}),
+        ({}, "actions", {"request_id": "r", "action": "shown_items", "items": []}),
         ({}, "actions", {**CLICK, "event_ts_us": 5_000_000}),
         ({"serve": None}, "actions", {"request_id": "r", "action": "click"}),
         (declaring(other_actions=["share"]), "actions", {"action": "share"}),

@@ -126,6 +126,8 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/events/", {"n": 1}, "stream"),
         ("/v1/events/a?producer=shop", {"n": 1}, "and sequence (an integer from 1) together"),
         ("/v1/events/a?producer=shop&sequence=0", {"n": 1}, "sequence"),
+        ("/v1/shown", {"request_id": "r"}, "missing required field `items`"),
+        ("/v1/shown", {"request_id": "", "items": [1]}, "request_id is missing"),
         ("/v1/feedback", {"item": "lamp"}, "missing required field `request_id`"),
         ("/v1/feedback", {"request_id": "r"}, "missing required field `item`"),
         ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),

@@ -40,6 +40,7 @@ REQUESTS_BY_PATH = {
         "where": {"brand": ["b1"], "price": {"at_most": 5}},
         "exclude": ["i3"],
     },
+    "/v1/shown": [{"request_id": "r", "items": ["i1", 2, None], "event_ts_us": 1}],
     "/v1/feedback": [{"request_id": "r", "item": "i1", "value": 1, "event_ts_us": 1}],
     "/v1/events/actions": {"request_id": "r", "item": 1, "action": "click", "event_ts_us": 1},
     "/v1/events/other?producer=p&sequence=1": [{"n": 1, "tags": ["a"], "user": {"id": 7}}],

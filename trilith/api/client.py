@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.errors import SinkError
+from trilith.ingest.errors import RecordsError, SinkError
 from trilith.ingest.events_service.client import EventsClient
-from trilith.ingest.joiner.spec import UNUSED
+from trilith.ingest.joiner.spec import ITEMS, REPORT, UNUSED
 from trilith.serving.client import PredictClient
 from trilith.serving.prediction import Prediction
 
@@ -157,16 +157,20 @@ class Client:
         item: The item's value in the column named by serve.impressions.item.
         event_ts_us: The time of the action in microseconds since the Unix epoch. Default: now.
         """
-        self.append(
-            self._actions,
-            {
-                "request_id": request.request_id if isinstance(request, Prediction) else request,
-                "item": item,
-                "action": action,
-                "value": value,
-                "event_ts_us": self._clock.now_us() if event_ts_us is None else event_ts_us,
-            },
-        )
+        self._send_action(request, {"item": item, "action": action, "value": value}, event_ts_us)
+
+    def shown(
+        self, request: Prediction | str, items: Iterable[object], *, event_ts_us: int | None = None
+    ) -> None:
+        """Report which candidates were shown. Only these are trained on, at their reported positions.
+
+        The request must have set `will_report`. The other arguments and errors are the same as for feedback().
+
+        items: The items in display order. None stands for an item that was not a candidate.
+        """
+        if isinstance(items, str | bytes):
+            raise RecordsError(f"items is {items!r}; pass a list of items")
+        self._send_action(request, {"action": REPORT, ITEMS: list(items)}, event_ts_us)
 
     def discard(
         self, request: Prediction | str, item: object = None, *, event_ts_us: int | None = None
@@ -177,6 +181,11 @@ class Client:
         arguments and errors are the same as for feedback().
         """
         self.feedback(request, item, UNUSED, event_ts_us=event_ts_us)
+
+    def _send_action(self, request: Prediction | str, fields: Record, at_us: int | None) -> None:
+        request_id = request.request_id if isinstance(request, Prediction) else request
+        at_us = self._clock.now_us() if at_us is None else at_us
+        self.append(self._actions, {"request_id": request_id, **fields, "event_ts_us": at_us})
 
     def append(self, stream: str, records: Record | Iterable[Record]) -> None:
         """Append records to a stream of the events service. See EventsClient.append for details."""

@@ -1,0 +1,99 @@
+"""Candidates that wait until the client reports which of them it showed (ADR 0107).
+
+A reported candidate leaves this stage as an ordinary impression, so the join policies need not know about it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
+from trilith.ingest.joiner.keys import is_request, request_keys
+from trilith.ingest.joiner.spec import PLANNED, POSITION, PROPENSITY
+from trilith.model.arrow import without
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import I64, U64
+    from trilith.ingest.joiner.records import NewActions, NewImpressions
+    from trilith.ingest.joiner.segments import Segments
+    from trilith.ingest.joiner.spec import JoinSpec
+
+# A report that has not matched after this time is counted. A server can hold impressions for 10 s.
+_UNMATCHED_US = 30_000_000
+
+
+class HeldCandidates:
+    """A join of candidates with clients' reports. Not thread-safe.
+
+    The table has an entry for each candidate or reported item, and one for each request (request_keys).
+    `reported` is 0, or the reported position plus 1. WRITTEN marks a report that was counted as unmatched,
+    but still waits for its candidate.
+    """
+
+    def __init__(self, spec: JoinSpec, segments: Segments) -> None:
+        self._spec, self._segments = spec, segments
+        self._table = JoinEntries()
+
+    def unseen(self, keys: U64) -> I64:
+        """Return the indices of the candidates' keys that are not duplicates."""
+        return self._table.first_of_each(self._table.find(keys))
+
+    def hold(self, candidates: NewImpressions, places: I64) -> U64:
+        """Hold unseen candidates, which are at `places` of their segment. Return the keys of those reported."""
+        table = self._table
+        keys = np.concatenate([candidates.keys, request_keys(candidates.keys)])
+        entries = table.find(keys)
+        new = table.first_of_each(entries)
+        entries, rows = entries[new], new % len(places)
+        table.phase[entries] = WAITING
+        table.shown_us[entries] = candidates.shown_us[rows]
+        table.segments[entries], table.places[entries] = candidates.segment, places[rows]
+        table.set_due(entries, candidates.shown_us[rows] + self._spec.close_us)
+        return keys[new[table.reported[entries] > 0]]
+
+    def report(self, reports: NewActions) -> U64:
+        """Record reported items, and return the keys of those that are held. An item's first report counts."""
+        table = self._table
+        entries, first = np.unique(table.find(reports.keys), return_index=True)
+        is_new = table.reported[entries] == 0
+        entries, first = entries[is_new], first[is_new]
+        table.reported[entries] = reports.values[first] + 1
+        alone = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
+        table.shown_us[entries[alone]], table.phase[entries[alone]] = NOT_SHOWN, WAITING
+        table.set_due(entries[alone], reports.times_us[first[alone]] + _UNMATCHED_US)
+        held: U64 = reports.keys[first[~alone]]
+        return held
+
+    def impressions(self, keys: U64) -> list[tuple[pa.RecordBatch, U64, I64]]:
+        """Return the rows, keys and event times of reported candidates, slate by slate in the reported order."""
+        table, keys = self._table, keys[~is_request(keys)]
+        if not len(keys):
+            return []
+        entries = table.find(keys)
+        order = np.lexsort((table.reported[entries], keys[:, 1], table.shown_us[entries]))
+        entries = entries[order]
+        rows = self._segments.take(table.segments[entries], table.places[entries])
+        columns: dict[str, Any] = dict(zip(rows.schema.names, rows.columns, strict=True))
+        columns[POSITION] = table.reported[entries].astype(np.int64) - 1
+        if PROPENSITY in columns:
+            is_moved = numbers_of(columns[PLANNED]).values != columns[POSITION]
+            columns[PROPENSITY] = without(columns[PROPENSITY], is_moved)
+        return [(pa.RecordBatch.from_pydict(columns), keys[order], table.shown_us[entries])]
+
+    def expire(self, watermark_us: int) -> tuple[U64, int]:
+        """Drop old entries. Return the hashes of the unreported requests, and the number of unmatched reports."""
+        table = self._table
+        due = table.take_due(watermark_us)
+        is_held = table.shown_us[due] != NOT_SHOWN
+        unmatched = due[~is_held & (table.phase[due] == WAITING)]
+        table.phase[due], table.phase[unmatched] = ENDED, WRITTEN
+        table.set_due(unmatched, np.full(len(unmatched), watermark_us + self._spec.remember_us))
+        held = due[is_held]
+        is_item = table.low[held] != table.high[held]
+        self._segments.release(table.segments[held[is_item]])
+        unreported = held[~is_item & (table.reported[held] == 0)]
+        return table.high[unreported], len(np.unique(table.high[unmatched]))

@@ -1,0 +1,158 @@
+"""Candidates that wait for a report become examples only if they are reported, at the reported position."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from dataclasses import replace
+
+import msgpack
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.process import restored, with_era
+from trilith.ingest.joiner.records import AFTER_ALL, JoinCounts
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
+from trilith.ingest.sources.json_columns import json_column
+
+CLICK = (LabelSpec("click", "click", 100),)
+AT_ONCE = JoinSpec(CLICK, "fake_negatives")
+SPECS = [JoinSpec(CLICK), JoinSpec(CLICK, "drop", 50), JoinSpec(CLICK, "two_windows", 5), AT_ONCE]
+MINUTE_US = 60_000_000
+
+
+def record(request, at_us=5, **fields):
+    return {"request_id": request, "event_ts_us": at_us, **fields}
+
+
+def candidates(request, at_us=5):
+    """The items 0 to 4, of which the server chose the first three."""
+    return [
+        record(request, at_us, item=item, position_before_report=place, propensity=0.5)
+        for item, place in enumerate([0, 1, 2, -1, -1])
+    ]
+
+
+def report(request, items, at_us=6):
+    return record(request, at_us, action="shown_items", items=items)
+
+
+def batch(rows):
+    names = dict.fromkeys(name for row in rows for name in row)
+    columns = {name: json_column([row.get(name) for row in rows]) for name in names}
+    return pa.record_batch(columns) if rows else None
+
+
+def step(joiner, rows, watermark_us=0):
+    shown, acted = ([row for row in rows if ("action" in row) == kind] for kind in (False, True))
+    return joiner.step(batch(shown), batch(acted), watermark_us)
+
+
+def written(joined, *columns):
+    rows = [] if joined.examples is None else joined.examples.to_pylist()
+    return [tuple(row.get(name) for name in columns) for row in rows]
+
+
+def test_only_reported_items_are_written_and_a_moved_one_loses_its_propensity():
+    joiner, columns = Joiner(AT_ONCE), ("item", "position", "propensity")
+    assert written(step(joiner, [*candidates("a"), record("plain", item=9)]), "item") == [(9,)]
+    found = written(step(joiner, [report("a", [0, "4", None, 1, 0])]), *columns)
+    assert found == [(0, 0, 0.5), (4, 1, None), (1, 3, None)]
+    longer = step(joiner, [report("a", [0, 4, None, 1, 0, 3])])
+    assert written(longer, *columns) == [(3, 5, None)]
+    assert step(joiner, [], AFTER_ALL).examples is None
+    assert joiner.counts == JoinCounts(impressions=5, examples=5, candidates=5, reports=2)
+
+
+@pytest.mark.parametrize(
+    ("early", "late", "counts"),
+    [
+        (candidates("a"), [], (1, 0, 0)),
+        (candidates("a"), [report("a", [0])], (1, 1, 0)),
+        ([*candidates("a"), report("a", [])], [], (0, 0, 0)),
+        ([*candidates("a"), record("a", action="unused")], [], (0, 0, 0)),
+        ([*candidates("a"), report("a", [0, 7, 8])], [], (0, 1, 0)),
+        ([record("a", item=0), report("a", [])], [], (0, 1, 0)),
+        ([report("a", None), report(None, [0, 1])], [], (0, 0, 2)),
+        ([record("a", action="shown_items")], [], (0, 0, 1)),
+    ],
+)
+def test_reports_that_are_missing_or_have_no_effect_are_counted(early, late, counts):
+    joiner = Joiner(AT_ONCE)
+    step(joiner, early, 200)
+    assert step(joiner, late, MINUTE_US).examples is None
+    found = joiner.counts
+    assert (found.reports_missing, found.reports_unmatched, found.unusable_actions) == counts
+
+
+def test_a_report_waits_for_late_candidates():
+    joiner = Joiner(AT_ONCE)
+    step(joiner, [report("a", [3])], MINUTE_US)
+    assert written(step(joiner, candidates("a")), "item") == [(3,)]
+
+
+@pytest.mark.parametrize("action", ["shown", "shown_items"])
+def test_a_label_keeps_its_action_and_its_state_stays_readable_by_releases(action):
+    joiner = Joiner(JoinSpec((LabelSpec("seen", action, 10),)))
+    rows = [record("a", item=1), record("a", item=1, action=action, items=[2])]
+    assert written(step(joiner, rows, AFTER_ALL), "item", "seen") == [(1, 1)]
+    saved = msgpack.unpackb(JoinState(counts=joiner.counts).encode())
+    assert (saved["version"], [*saved["counts"]][-1]) == (3, "discarded")
+
+
+def restarted_step(folder, spec, rows, watermark_us, part=0, parts=1):
+    """Restore a joiner, run one step and commit it. Return the step's output and the joiner."""
+    with closing(JoinStore(folder)) as store:
+        state, changes = store.state() or JoinState(), Changes()
+        joiner = restored(spec, state, store, part, parts)
+        *eras, era = with_era(state, spec, joiner.segments.newest).eras
+        changes.add(joined := step(joiner, rows, watermark_us))
+        eras = (*eras, replace(era, watermark_us=joiner.watermark_us))
+        state = JoinState(watermark_us=joiner.watermark_us, counts=joiner.counts, eras=eras)
+        newest = joiner.segments.newest
+        store.commit(state, changes, None, newest=newest, full=[], oldest_us=joiner.oldest_us)
+    return joined, joiner
+
+
+@pytest.mark.parametrize("seed", range(len(SPECS)))
+def test_reports_give_the_same_output_as_logging_only_the_shown_items(tmp_path, seed):
+    """Records are duplicated and shuffled, and each of two joiners restarts after every step."""
+    rng = np.random.default_rng(seed)
+    spec = replace(SPECS[seed], tallied=frozenset({"request_id", "item", "position"}))
+    sent, direct = [], []
+    for at_us in range(0, 300, 5):
+        request, items = f"r{at_us}", rng.permutation(5)[: rng.integers(5)].tolist()
+        shown = [record(request, at_us, item=item, position=n) for n, item in enumerate(items)]
+        clicks = [record(request, at_us + 9, item=item, action="click") for item in items[1:2]]
+        if at_us % 50 == 0:
+            sent += candidates(request, at_us)
+            continue
+        direct += shown + clicks
+        announced = [*candidates(request, at_us), report(request, items, at_us + 1)]
+        sent += clicks + (announced if at_us % 15 else shown)
+    sent += sent[::4]
+    arrivals = [(row["event_ts_us"] + rng.integers(30)) // 20 for row in sent]
+    columns, found = ("request_id", "item", "position", "click", "tally", "corrects"), Counter()
+    missing = 0
+    for part in range(2):
+        for number in range(18):
+            rows = [row for row, arrival in zip(sent, arrivals, strict=True) if arrival == number]
+            until_us = 20 * number - 10 if number < 17 else AFTER_ALL
+            joined, joiner = restarted_step(tmp_path / str(part), spec, rows, until_us, part, 2)
+            found.update(written(joined, *columns))
+        assert joiner.counts.reports_unmatched == joiner.counts.waiting == joiner.waiting == 0
+        assert joiner.segments.n_bytes == 0
+        missing += joiner.counts.reports_missing
+    assert found == Counter(written(step(Joiner(spec), direct, AFTER_ALL), *columns))
+    assert missing == 6
+
+
+def test_candidates_survive_a_change_of_policy_and_labels(tmp_path):
+    waits = JoinSpec((LabelSpec("buy", "buy", 200), *CLICK))
+    restarted_step(tmp_path, AT_ONCE, [*candidates("a"), report("b", [4])], 10)
+    restarted_step(tmp_path, waits, [*candidates("b", 7), report("a", [2])], 20)
+    joined, _ = restarted_step(tmp_path, waits, [], AFTER_ALL)
+    assert written(joined, "request_id", "item") == [("a", 2), ("b", 4)]
