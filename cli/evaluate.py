@@ -11,6 +11,7 @@ import typer
 from trilith.cli.exit_codes import exit_codes
 
 if TYPE_CHECKING:
+    from trilith.tools.evaluation.choice_log import Coverage
     from trilith.tools.evaluation.estimates import Estimates
 
 _FEW = 100
@@ -87,7 +88,7 @@ def evaluate(
         known = column_names(log)
         predicted, expected = _model(model, target, known)
         request = request or ("request_id" if "request_id" in known else None)
-        choices, left_out = read_choices(
+        choices, coverage = read_choices(
             log,
             ChoiceColumns(
                 reward=reward,
@@ -100,10 +101,22 @@ def evaluate(
             ),
         )
         found = estimate(choices, confidence)
+    _warn_of_reports(coverage)
     if as_json:
-        typer.echo(json.dumps({**asdict(found), "left_out": left_out}, indent=2))
+        typer.echo(json.dumps({**asdict(found), **coverage._asdict()}, indent=2))
         return
-    _show(found, left_out, reward, confidence)
+    _show(found, coverage.left_out, reward, confidence)
+
+
+def _warn_of_reports(coverage: Coverage) -> None:
+    if coverage.reported_requests:
+        typer.echo(
+            f"clients changed the slate in {coverage.changed_requests:,} of {coverage.reported_requests:,} "
+            "requests with a report of shown items. The estimates omit changed slates and requests that "
+            "showed nothing, and are biased if these depend on the chosen items. To avoid this, filter "
+            "the candidates before the request.",
+            err=True,
+        )
 
 
 def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str | None, str | None]:

@@ -10,10 +10,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from pyarrow.csv import write_csv
 from typer.testing import CliRunner
 
+from tests.ingest.joiner.test_reports import candidates, record, report, step
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
+from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.records import AFTER_ALL
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.writer import LogWriter
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore, choose
 from trilith.tools.evaluation.estimates import LoggedChoices, estimate
@@ -179,3 +184,44 @@ def test_a_stream_of_several_partitions_is_one_log(tmp_path: Path) -> None:
         log.append(pa.RecordBatch.from_pydict({"click": [1]}))
     result = CliRunner().invoke(app, ["evaluate", str(tmp_path)])
     assert "the folder contains several streams: actions" in " ".join(result.output.split())
+
+
+def write_joined(path, rows, policy="wait", first_us=None):
+    labels = LabelSpec("click", "click", 100), LabelSpec("buy", "buy", 100)
+    spec = JoinSpec(labels, policy, first_us, tallied=frozenset({"request_id", "item"}))
+    examples = step(Joiner(spec), rows, AFTER_ALL).examples
+    with LogWriter(path, ManualClock(0)) as log:
+        log.append(examples)
+    return examples
+
+
+@pytest.mark.parametrize("places", [1, 3])
+@pytest.mark.parametrize("policy", [("wait",), ("fake_negatives",), ("two_windows", 20)])
+def test_follow_up_examples_and_count_only_records_are_not_choices(tmp_path, policy, places):
+    rows = [
+        record(request, item=place, position=place, propensity=0.5, greedy=int(request != "a"))
+        for request in "abcd"
+        for place in range(places)
+    ]
+    for request, at_us, action in (
+        ("a", 50, "click"),
+        ("b", 9, "click"),
+        ("b", 50, "buy"),
+        ("c", 50, "click"),
+    ):
+        rows.append(record(request, at_us, item=places - 1, action=action))
+    write_csv(write_joined(tmp_path / "log", rows, *policy), tmp_path / "log.csv")
+    found = run(tmp_path / "log")
+    assert (found["requests"], found["left_out"], found["logged"][0]) == (4, 0, 0.75)
+    assert found["ips"][0] == 2 * 2**places / 4
+    assert run(tmp_path / "log.csv") == found
+
+
+def test_slates_that_the_client_changed_are_left_out_with_a_warning(tmp_path):
+    slates = [0, 1, 2], [0], [1, 0, 2], [0, 2], [3, 1], [None, 1], [None, 0], [0, 1, 2, 3]
+    rows = [row for n, items in enumerate(slates) for row in (*candidates(n), report(n, items))]
+    write_joined(tmp_path, rows)
+    result = CliRunner().invoke(app, ["evaluate", str(tmp_path), "--target", "0.5", "--json"])
+    found = json.loads(result.stdout)
+    assert (found["requests"], found["changed_requests"]) == (2, 6)
+    assert "changed the slate in 6 of 8" in result.stderr

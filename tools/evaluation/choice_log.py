@@ -4,23 +4,28 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
+from trilith.ingest.arrow import where
 from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.joiner.keys import keys_of
+from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log
 from trilith.ingest.sources.files import find_files
+from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
 from trilith.job.open_file import all_columns_reader
 from trilith.job.problems import did_you_mean
 from trilith.model.numbers import numbers_of
+from trilith.model.values import texts
 from trilith.tools.evaluation.estimates import LoggedChoices
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, U64, Bool
 
 _ROWS = 65_536
 
@@ -67,23 +72,38 @@ class ChoiceColumns:
         return tuple(dict.fromkeys(one for one in named if isinstance(one, str)))
 
 
+class Coverage(NamedTuple):
+    """The parts of a log that limit its estimates.
+
+    left_out: The number of rows that were dropped as unusable.
+    reported_requests: The number of requests whose client reported the shown items.
+    changed_requests: Those of them that were dropped because the client changed the server's slate.
+    """
+
+    left_out: int
+    reported_requests: int
+    changed_requests: int
+
+
 def column_names(path: str) -> frozenset[str]:
     """Return the names of all columns in a log. Raises the same errors as read_choices()."""
     return frozenset(name for records in _records(path) for name in records.schema.names)
 
 
-def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]:
-    """Read logged recommendations, and return them with the number of rows dropped as unusable.
+def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Coverage]:
+    """Read logged recommendations, with the final rewards from the joiner's follow-up examples.
 
     A request is dropped if it has a missing value or position, or an invalid probability. Raises
     SourceSpecError if a column is missing or too few requests remain, SourceError, or CorruptSegmentError.
     """
-    wanted = columns.numbers
+    wanted = dict.fromkeys((*columns.numbers, CORRECTS, PLANNED))
+    keys: list[U64] = []
     numbers: dict[str, list[F64]] = {name: [] for name in wanted}
     requests: list[Any] = []
     known: set[str] = set()
-    for records in _records(path):
+    for records in map(_without_counters, _records(path)):
         known.update(records.schema.names)
+        keys.append(keys_of(records)[0][:, 0])
         for name in wanted:
             is_there = name in records.schema.names
             found = numbers_of(records.column(name)).values if is_there else None
@@ -106,16 +126,37 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, int]
     if columns.request is not None:
         encoded: Any = pa.chunked_array(requests).combine_chunks().dictionary_encode()
         request = encoded.indices.fill_null(-1).to_numpy()
-    return _choices(columns, values, request)
+    corrects = (values[CORRECTS] == 1) & (REQUEST in known)
+    values[columns.reward] = _corrected(values[columns.reward], np.concatenate(keys), corrects)
+    firsts = {name: values[name][~corrects] for name in columns.numbers}
+    return _choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
+
+
+def _without_counters(records: pa.RecordBatch) -> pa.RecordBatch:
+    """Drop the joiner's count-only records."""
+    if COUNTER not in records.schema.names:
+        return records
+    kinds = texts(records[COUNTER])[0].to_numpy(zero_copy_only=False)
+    return where(records, (kinds != SHOWN) & (kinds != ACTED))
+
+
+def _corrected(rewards: F64, keys: U64, corrects: Bool) -> F64:
+    """Give each row the reward of the follow-up example with the same key, if there is one."""
+    later = np.flatnonzero(corrects & ~np.isnan(rewards))
+    if not len(later):
+        return rewards
+    later = later[np.argsort(keys[later])]
+    match = later[np.minimum(np.searchsorted(keys[later], keys), len(later) - 1)]
+    return np.where(keys[match] == keys, rewards[match], rewards)
 
 
 def _choices(
-    columns: ChoiceColumns, values: dict[str, F64], request: I64
-) -> tuple[LoggedChoices, int]:
+    columns: ChoiceColumns, values: dict[str, F64], request: I64, planned: F64
+) -> tuple[LoggedChoices, Coverage]:
     n = len(request)
     place = np.arange(n) if columns.place is None else values[columns.place]
     order = np.lexsort((place, request))
-    request, place = request[order], place[order]
+    request, place, planned = request[order], place[order], planned[order]
     values = {name: each[order] for name, each in values.items()}
     propensity = values[columns.propensity]
     usable: Bool = (request >= 0) & (propensity > 0) & (propensity <= 1)
@@ -127,13 +168,19 @@ def _choices(
     number = np.cumsum(np.diff(request, prepend=-2) != 0) - 1
     if columns.place is not None and columns.request is not None and usable.any():
         usable &= place - place[usable].min() == np.arange(n) - starts[number]
+    # A propensity is conditional on the items above it, so it holds only in a prefix of the server's slate.
+    is_reported = ~np.isnan(planned)
+    is_changed = is_reported & (np.isnan(propensity) | (planned != np.arange(n) - starts[number]))
+    usable &= ~is_changed
+    reported, changed = (len(np.unique(number[rows])) for rows in (is_reported, is_changed))
     # Keep all positions of a request or none, because a weight is a product over positions.
     whole = np.bincount(number, ~usable, len(starts)) == 0
     kept = whole[number]
     if whole.sum() < 2:
+        why = f"clients changed the slate of {changed:,} requests, whose propensities are therefore unknown"
         raise SourceSpecError(
             "fewer than two requests have all that an estimate needs: a numeric reward, a propensity "
-            f"in (0, 1] and a target probability; {_lacking(columns, values)}"
+            f"in (0, 1] and a target probability; {why if changed else _lacking(columns, values)}"
         )
 
     def column(name: str | None) -> F64 | None:
@@ -150,7 +197,7 @@ def _choices(
         predicted=column(columns.predicted),
         expected=column(columns.expected),
     )
-    return log, int((~kept).sum())
+    return log, Coverage(int((~kept).sum()), reported, changed)
 
 
 def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
