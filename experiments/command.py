@@ -1,10 +1,11 @@
 """Test claims from papers, and compare Trilith with other tools. The results are in docs/reference/evidence.md.
 
-    python -m experiments all                 run everything, in about 50 minutes on 2 cores
+    python -m experiments all                 run everything, in about an hour on 2 cores
     python -m experiments collisions sync     run these experiments, in a few minutes each
     python -m experiments admission --full    use full datasets and more seeds
     python -m experiments all --docs          also update docs/reference/evidence.md
     python -m experiments recommend --only globo rules trilith    select logs and methods
+    python -m experiments bandit --only change letter trilith vw  select scenarios, worlds and agents
 
 Each experiment writes NAME.md, NAME.json and NAME.png. Install the `experiments` extra, and set TRILITH_DATA to the public datasets.
 If an experiment fails, the others still run, and the exit code is 1.
@@ -41,7 +42,7 @@ CLAIMS = {
     "spectrum": "daily updates versus online training and base models",
     "workers": "model quality with 1 to 32 workers",
     "forgetting": "how much forgetting replay prevents",
-    "bandit": "regret of exploration policies",
+    "bandit": "clicks earned in a closed loop, versus Vowpal Wabbit and linear bandits",
 }
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "evidence.md"
 
@@ -64,10 +65,10 @@ def _parser() -> argparse.ArgumentParser:
     sizes.add_argument("--full", action="store_true", help="use full datasets and ten seeds")
     sizes.add_argument("--quick", action="store_true", help="run a small smoke test")
     parser.add_argument(
-        "--seeds", type=int, metavar="N", help="number of seeds, at least 2 (default: 5)"
+        "--seeds", type=int, metavar="N", help="number of seeds, at least 2 (default: 5; bandit: 3)"
     )
     parser.add_argument(
-        "--only", nargs="+", default=[], metavar="PART", help="logs and methods of recommend to run"
+        "--only", nargs="+", default=[], metavar="PART", help="parts of recommend or bandit to run"
     )
     parser.add_argument("--out", type=Path, default=Path("runs/experiments"), metavar="FOLDER")
     parser.add_argument(
@@ -95,11 +96,9 @@ def main(*names: str) -> None:
     given = parser.parse_args([*names, *sys.argv[1:]])
     if given.seeds is not None and given.seeds < 2:
         parser.error("--seeds must be at least 2 to compute a confidence interval")
-    if given.only and (given.names != ["recommend"] or given.docs):
-        parser.error("--only applies to the experiment recommend alone, and without --docs")
+    if given.only and (given.names not in (["recommend"], ["bandit"]) or given.docs):
+        parser.error("--only applies to either recommend or bandit alone, and without --docs")
     effort = Effort(range(0), "full" if given.full else "quick" if given.quick else "usual")
-    seeds = range(1, 1 + (given.seeds or effort.of(2, 5, 10)))
-    effort = Effort(seeds, effort.size, tuple(given.only), given.out / "cache")
     options = effort.of(" --quick", "", " --full") + (
         f" --seeds {given.seeds}" if given.seeds else ""
     )
@@ -107,6 +106,8 @@ def main(*names: str) -> None:
     ends = []
     for name in CLAIMS if "all" in given.names else given.names:
         began_s, end = time.monotonic(), "done"
+        seeds = range(1, 1 + (given.seeds or effort.of(2, 3 if name == "bandit" else 5, 10)))
+        effort = Effort(seeds, effort.size, tuple(given.only), given.out / "cache")
         try:
             run(name, effort, f"{parser.prog} {name}{options}", given.out, docs=given.docs)
         except ModuleNotFoundError as error:

@@ -110,4 +110,4 @@ def test_the_released_command_of_exploration_needs_no_data(tmp_path: Path) -> No
     )
     assert done.returncode == 0, done.stderr
     assert "the Open Bandit Dataset is left out" in done.stdout
-    assert "| greedy |" in done.stdout
+    assert "| Trilith |" in done.stdout
