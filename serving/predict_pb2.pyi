@@ -97,6 +97,7 @@ class PredictRequest(google.protobuf.message.Message):
     LABEL_FIELD_NUMBER: builtins.int
     EXPLORE_FIELD_NUMBER: builtins.int
     PLACES_FIELD_NUMBER: builtins.int
+    WILL_REPORT_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
     request_id: builtins.str
@@ -114,6 +115,10 @@ class PredictRequest(google.protobuf.message.Message):
     places: builtins.int
     """The number of candidates that the client will show. If set, the server chooses them (see choices) and logs only them.
     Without explore, a model with uncertainty estimates uses the policy Optimistic, and other models choose the best.
+    """
+    will_report: builtins.bool
+    """Whether the client will report what it showed. The server then logs all candidates, and only the reported ones are
+    trained on. The report is a record of the actions stream: {"request_id": ..., "action": "shown_items", "items": [...]}.
     """
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]:
@@ -146,9 +151,10 @@ class PredictRequest(google.protobuf.message.Message):
         label: builtins.str = ...,
         explore: Global___Explore | None = ...,
         places: builtins.int = ...,
+        will_report: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore", "packed", b"packed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id", "will_report", b"will_report"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___PredictRequest: typing_extensions.TypeAlias = PredictRequest
@@ -188,6 +194,7 @@ class RecommendRequest(google.protobuf.message.Message):
     SIMILAR_TO_FIELD_NUMBER: builtins.int
     GUEST_FIELD_NUMBER: builtins.int
     EXPLORE_FIELD_NUMBER: builtins.int
+    WILL_REPORT_FIELD_NUMBER: builtins.int
     model: builtins.str
     """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
@@ -199,6 +206,8 @@ class RecommendRequest(google.protobuf.message.Message):
     """If true, items in the user's history can also be returned. By default they are excluded."""
     guest: builtins.str
     """The ID under which the user's events were logged before login. Its stored history is merged with the user's."""
+    will_report: builtins.bool
+    """As in PredictRequest. The report can list any of the returned items."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
     @property
@@ -239,9 +248,10 @@ class RecommendRequest(google.protobuf.message.Message):
         similar_to: collections.abc.Iterable[builtins.str] | None = ...,
         guest: builtins.str = ...,
         explore: Global___Explore | None = ...,
+        will_report: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest

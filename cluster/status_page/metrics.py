@@ -444,6 +444,8 @@ def _joining(job: JobSnapshot) -> Iterator[Metric]:
             (("action too late",), joined.actions_late),
             (("action without impression",), joined.actions_alone),
             (("unusable action",), joined.unusable_actions),
+            (("report missing",), joined.reports_missing),
+            (("report unmatched",), joined.reports_unmatched),
         ],
         ("reason",),
     )

@@ -76,6 +76,7 @@ class PredictClient(ServiceClient):
         model: str = "",
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         ignore_unknown_features: bool = False,
         places: int | None = None,
         explore: Explore | None = None,
@@ -83,6 +84,7 @@ class PredictClient(ServiceClient):
     ) -> Prediction:
         """Score each candidate. Features are given by name, and a value of None omits the feature.
 
+        will_report: Train only on the items that you report afterward, as with trilith.Client.shown().
         places: The number of items that you will show. The server chooses them (the response's `slate`) and
             logs only them. It explores if the model has uncertainty estimates.
         explore: The policy by which the server chooses the slate, instead of the model's default.
@@ -92,6 +94,7 @@ class PredictClient(ServiceClient):
         request = compact_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
         ask_for_slate(request, places, explore)
+        request.will_report = will_report
         return self._predict(request, model, event_ts_us, request_id, timeout_s)
 
     def predict_packed(
@@ -102,6 +105,7 @@ class PredictClient(ServiceClient):
         model: str = "",
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         ignore_unknown_features: bool = False,
         places: int | None = None,
         explore: Explore | None = None,
@@ -111,6 +115,7 @@ class PredictClient(ServiceClient):
         request = packed_request(context, candidates)
         request.ignore_unknown_features = ignore_unknown_features
         ask_for_slate(request, places, explore)
+        request.will_report = will_report
         return self._predict(request, model, event_ts_us, request_id, timeout_s)
 
     def recommend(
@@ -128,6 +133,7 @@ class PredictClient(ServiceClient):
         ignore_unknown_features: bool = False,
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         timeout_s: float | None = None,
     ) -> Recommendation:
         """Return the top-k items among all that the model knows. Raises the same errors as predict().
@@ -143,6 +149,7 @@ class PredictClient(ServiceClient):
             context, k, where, exclude, session=session, guest=guest, explore=explore
         )
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
+        request.will_report = will_report
         return self._recommend(request, model, event_ts_us, request_id, timeout_s)
 
     def similar(
@@ -156,6 +163,7 @@ class PredictClient(ServiceClient):
         model: str = "",
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         timeout_s: float | None = None,
     ) -> Recommendation:
         """Return the k items most similar to one item or several. Other arguments are as in recommend().
@@ -164,6 +172,7 @@ class PredictClient(ServiceClient):
         """
         request = recommend_request(context, k, where, exclude)
         request.similar_to.extend(similar_texts(items))
+        request.will_report = will_report
         return self._recommend(request, model, event_ts_us, request_id, timeout_s)
 
     def _recommend(

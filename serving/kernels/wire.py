@@ -15,9 +15,10 @@ from trilith.base.jit.decorators import brief_kernel, called_with, inlined, out_
 from trilith.ps.kernels.intrinsics import load_bytes
 
 # Indices into a request outline: the candidate count, the byte ranges of model and request_id, the optional
-# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, and `places`.
+# time, whether to ignore unknown features, the byte ranges of `packed` and `explore`, if present, `places`
+# and `will_report`.
 SIZE, MODEL, REQUEST_ID, HAS_TIME, TIME, IGNORES, PACKED = 0, 1, 3, 5, 6, 7, 8
-EXPLORE, PLACES, OUTLINE = 10, 12, 13
+EXPLORE, PLACES, WILL_REPORT, OUTLINE = 10, 12, 13, 14
 
 # Cell types. A cell's word is an int64, the bits of a float64, or begin << 32 | end for a string.
 NOTHING, INTEGER, NUMBER, TEXT = 0, 1, 2, 3
@@ -142,9 +143,8 @@ def read_outline(body: U8, out: I64) -> bool:
     while at < end:
         tag = body[at]
         at += 1
-        if (
-            tag == 0x18 or tag == 0x20 or tag == 0x50
-        ):  # event_ts_us, ignore_unknown_features, places
+        # event_ts_us, ignore_unknown_features, places, will_report
+        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
             value, at = _varint(body, at, end)
             if at < 0:
                 return False
@@ -153,7 +153,7 @@ def read_outline(body: U8, out: I64) -> bool:
             elif tag == 0x50:
                 out[PLACES] = np.int64(value) & 0xFFFFFFFF
             else:
-                out[IGNORES] = value != _ZERO
+                out[IGNORES if tag == 0x20 else WILL_REPORT] = value != _ZERO
             continue
         begin, after = _span(body, at, end)
         if begin < 0:
@@ -321,7 +321,7 @@ def read_cells(
     candidate = np.int64(0)
     while at < end:
         tag = body[at]
-        if tag == 0x18 or tag == 0x20 or tag == 0x50:
+        if tag == 0x18 or tag == 0x20 or tag == 0x50 or tag == 0x58:
             _, at = _varint(body, at + 1, end)
             continue
         begin, after = _span(body, at + 1, end)

@@ -29,6 +29,7 @@ class WireRequest(NamedTuple):
     request_id: str
     event_ts_us: int | None
     places: int
+    will_report: bool
     explore: pb.Explore | None
     columns: tuple[str, ...]
     kinds: U8

@@ -171,6 +171,7 @@ class FastPathReader:
             body[found[wire.REQUEST_ID] : found[wire.REQUEST_ID + 1]].decode(),
             found[wire.TIME] if found[wire.HAS_TIME] else None,
             found[wire.PLACES],
+            found[wire.WILL_REPORT] != 0,
             explore,
             self._features.columns,
             kinds,

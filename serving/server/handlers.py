@@ -221,7 +221,9 @@ class ModelHandlers:
             if self._impressions is not None:
                 if isinstance(query, WireRequest) and query.event_ts_us is None:
                     query = query._replace(event_ts_us=now_us)
-                request_id = self._impressions.offer(query, found, request_id, caller)
+                request_id = self._impressions.offer(
+                    query, found, request_id, caller, will_report=request.will_report
+                )
         finally:
             self.turns.release()
         self._metrics.observe_prediction(len(found.probabilities), found.unknown_fids)
@@ -261,7 +263,9 @@ class ModelHandlers:
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items:
             shown = replace(best.query, is_ordered=True)
-            request_id = self._impressions.offer(shown, best.prediction, request_id, caller)
+            request_id = self._impressions.offer(
+                shown, best.prediction, request_id, caller, will_report=request.will_report
+            )
         if self._answers is not None:
             self._answers.inc()
         prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))

@@ -49,6 +49,8 @@ SCORE, MODEL, VERSION, PROPENSITY = "score", "model_name", "model_version", "pro
 SAMPLED, GREEDY, GREEDY_SCORE = "sampled_score", "greedy", "greedy_score"
 # With serve.random_share: 1 for a uniformly random slate, 0 for another, and null if the server chose none.
 SERVED_RANDOMLY = "served_randomly"
+# With will_report: the position in the slate, or -1. The joiner holds such records until the client's report.
+PLANNED = "position_before_report"
 RESERVED = frozenset(
     {REQUEST, SHOWN_AT, SCORE, MODEL, VERSION, PROPENSITY, SAMPLED, GREEDY, GREEDY_SCORE}
 )
@@ -80,6 +82,7 @@ class _Responded(NamedTuple):
     query: Query | WireRequest
     prediction: Prediction
     size: int  # approximate bytes of its records
+    will_report: bool
 
 
 class ImpressionLog:
@@ -112,10 +115,17 @@ class ImpressionLog:
         self._thread.start()
 
     def offer(
-        self, query: Query | WireRequest, prediction: Prediction, request_id: str, caller: Caller
+        self,
+        query: Query | WireRequest,
+        prediction: Prediction,
+        request_id: str,
+        caller: Caller,
+        *,
+        will_report: bool = False,
     ) -> str:
         """Queue a response's shown candidates for logging, subject to sampling, and return the request ID.
 
+        will_report: Log all candidates, because the client will report which of them it showed.
         Raises TooLateError if the client has stopped waiting, so that no response is sent without being
         logged.
         """
@@ -132,14 +142,14 @@ class ImpressionLog:
         if prediction.known is not None:
             candidates += prediction.known.nbytes
         context += len(request_id)
-        size = candidates + context * shown
+        size = candidates + context * (query.size if will_report else shown)
         is_too_much = candidates // query.size + context > _LONGEST_BYTES
         with self._counting:
             is_too_much |= len(self._waiting) + len(self._held) >= _MOST_WAITING
             is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                responded = _Responded(request_id, query, prediction, size)
+                responded = _Responded(request_id, query, prediction, size, will_report)
                 if receipt is None:
                     self._waiting.append(responded)
                 else:
@@ -250,12 +260,12 @@ def impressions(
     alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
     for one in responded:
         explores, known = one.prediction.slate is not None, one.prediction.known
-        features = None if known is None else id(known.spec)
+        kind = explores, one.will_report, None if known is None else id(known.spec)
         query = one.query
         if isinstance(query, WireRequest):
-            alike[query.columns, explores, features].append(one)
+            alike[query.columns, kind].append(one)
         else:
-            alike[query.context.schema, query.candidates.schema, explores, features].append(one)
+            alike[query.context.schema, query.candidates.schema, kind].append(one)
     for several in alike.values():
         yield _batch(several, settings)
 
@@ -279,6 +289,21 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         if settings.top is not None:
             order, ranks = order[ranks < settings.top], ranks[ranks < settings.top]
         of = requests[order]
+    chosen: dict[str, Any] = {POSITION: ranks, PROPENSITY: np.ones(len(of))}
+    if slates:
+        chosen |= {
+            PROPENSITY: np.concatenate([slate.propensities for slate in slates]),
+            SAMPLED: np.concatenate([slate.scores for slate in slates]),
+            GREEDY: np.concatenate([slate.greedy for slate in slates]).astype(np.int8),
+            GREEDY_SCORE: np.concatenate([slate.greedy_scores for slate in slates]),
+        }
+    if responded[0].will_report:
+        # Log all candidates. Those outside the slate get nulls.
+        at = np.full(len(scores), -1)
+        at[order] = np.arange(len(order))
+        chosen = {name: take(pa.array(values), at) for name, values in chosen.items()}
+        chosen[PLANNED] = chosen[POSITION].fill_null(-1)
+        of, order = np.repeat(np.arange(len(responded)), sizes), np.arange(len(scores))
     columns: dict[str, Any] = _given([one.query for one in responded], of, order, firsts)
     known = [one.prediction.known for one in responded if one.prediction.known is not None]
     if known:
@@ -290,20 +315,13 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     mine = {
         REQUEST: take(pa.array([one.request_id for one in responded]), of),
         ITEM: pa.nulls(len(of)) if items is None else items,
-        POSITION: ranks,
+        POSITION: chosen.pop(POSITION),
         SHOWN_AT: np.array([one.query.event_ts_us for one in responded])[of],
         SCORE: scores[order].astype(np.float64),
         MODEL: take(pa.array([one.prediction.model for one in responded]), of),
         VERSION: take(pa.array([_reported(one.prediction) for one in responded]), of),
-        PROPENSITY: np.ones(len(of)),
+        **chosen,
     }
-    if slates:
-        mine |= {
-            PROPENSITY: np.concatenate([slate.propensities for slate in slates]),
-            SAMPLED: np.concatenate([slate.scores for slate in slates]),
-            GREEDY: np.concatenate([slate.greedy for slate in slates]).astype(np.int8),
-            GREEDY_SCORE: np.concatenate([slate.greedy_scores for slate in slates]),
-        }
     if settings.has_random_share:
         are_random = np.array([slate.is_random for slate in slates], np.int8)
         mine[SERVED_RANDOMLY] = are_random[of] if slates else pa.nulls(len(of), pa.int8())

@@ -79,6 +79,9 @@ class _Request(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = ""
     event_ts_us: Microseconds | None = None
     ignore_unknown_features: bool = False
+    will_report: Annotated[
+        bool, Meta(description="Whether to train only on the items that you report to /v1/shown.")
+    ] = False
 
 
 class PredictRequest(_Request, kw_only=True):

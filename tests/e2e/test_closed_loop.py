@@ -144,7 +144,14 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
         ):
             clicks, now_us = [], SystemClock().now_us()
             for _ in range(50):
-                response = predict.predict({"user_id": 7}, TWO, event_ts_us=now_us)
+                reports = len(clicks) < 20
+                items = [*TWO, {"item_id": 3}] if reports else TWO
+                response = predict.predict(
+                    {"user_id": 7}, items, event_ts_us=now_us, will_report=reports
+                )
+                if reports:
+                    report = {"action": "shown_items", "items": [2, 1], "event_ts_us": now_us}
+                    clicks.append({"request_id": response.request_id, **report})
                 click = {"request_id": response.request_id, "item": 1, "action": "click"}
                 clicks.append({**click, "event_ts_us": now_us + 1_000})
             produce(servers, "actions", [json.dumps(click).encode() for click in clicks])

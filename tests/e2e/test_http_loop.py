@@ -154,6 +154,30 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
     assert [one["request_id"] for one in records_of(tmp_path / "events" / "examples")] == ["used"]
 
 
+def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
+    join = {"labels": {"click": {"window": "10m"}}, "policy": "fake_negatives"}
+    items = [{"item": name} for name in ("lamp", "chair", "desk")]
+    with (
+        looping(tmp_path, features=FEATURES, serve=SERVE, join=join) as (run, wait_learned),
+        Client(run.addresses, run.events_address, timeout_s=DEADLINE_S) as client,
+    ):
+        web = web_of(run)
+        response = client.predict({}, items, request_id="grpc", places=1, will_report=True)
+        first, other = (items[response.slate.candidates[0] - n]["item"] for n in (0, 1))
+        for name in ("http", "silent"):
+            web.ask("/v1/predict", {"request_id": name, "candidates": items, "will_report": True})
+        client.shown(response, [first, other])
+        web.ask("/v1/shown", {"request_id": "http", "items": ["ad", None, None, "desk"]})
+        wait_learned(3)
+    result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
+    assert "1 reports missing, 1 reports unmatched" in result.output
+    assert "1 requests set will_report, but no report" in caplog.text + result.output
+    assert sorted(
+        (one["request_id"], one["position"], one["item"], one["propensity"])
+        for one in records_of(tmp_path / "events" / "examples")
+    ) == [("grpc", 0, first, 1.0), ("grpc", 1, other, None), ("http", 3, "desk", None)]
+
+
 def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:
     response = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
     assert response.error[:2] == (403, "PERMISSION_DENIED")

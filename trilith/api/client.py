@@ -75,6 +75,8 @@ class Client:
         *,
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
+        places: int | None = None,
         explore: Explore | None = None,
         timeout_s: float | None = None,
     ) -> Prediction:
@@ -84,6 +86,8 @@ class Client:
             candidates,
             event_ts_us=event_ts_us,
             request_id=request_id,
+            will_report=will_report,
+            places=places,
             explore=explore,
             timeout_s=timeout_s,
         )
@@ -98,8 +102,10 @@ class Client:
         where: Where | None = None,
         exclude: FeatureValue = None,
         include_had: bool = False,
+        explore: Explore | None = None,
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         timeout_s: float | None = None,
     ) -> Recommendation:
         """Retrieve the top k of all known items for a context. See PredictClient.recommend for details."""
@@ -111,8 +117,10 @@ class Client:
             where=where,
             exclude=exclude,
             include_had=include_had,
+            explore=explore,
             event_ts_us=event_ts_us,
             request_id=request_id,
+            will_report=will_report,
             timeout_s=timeout_s,
         )
 
@@ -126,6 +134,7 @@ class Client:
         exclude: FeatureValue = None,
         event_ts_us: int | None = None,
         request_id: str = "",
+        will_report: bool = False,
         timeout_s: float | None = None,
     ) -> Recommendation:
         """Retrieve the k items most similar to one item or several. See PredictClient.similar for details."""
@@ -137,6 +146,7 @@ class Client:
             exclude=exclude,
             event_ts_us=event_ts_us,
             request_id=request_id,
+            will_report=will_report,
             timeout_s=timeout_s,
         )
 
