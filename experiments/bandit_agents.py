@@ -126,6 +126,8 @@ class SquareCb:
     def __init__(self, world: World, seed: int, options: str = "") -> None:
         from vowpalwabbit import Workspace
 
+        if world.candidates and not options:
+            options = "--gamma_scale 1000"  # With this many items, its default explores too much.
         self._slots = world.places if world.places > 1 else 0
         reduction, shared, action = (
             ("ccb", "ccb shared", "ccb action") if self._slots else ("cb", "shared", "")
