@@ -30,9 +30,9 @@ def demo(
 ) -> None:
     """Run a one-minute demo that trains and serves a model on synthetic traffic.
 
-    Simulated visitors see the model's top-ranked items and click on some of them. The model trains on these
-    impressions and clicks while it serves. It is compared with an oracle that knows the true preferences, and
-    with its own version from an hour earlier. Rare IDs are filtered, idle embeddings expire, and the shard is
+    Simulated visitors see the slates that the model chooses, and click on some items. The model trains on these
+    events while it serves. Its clicks are compared with those of random ranking, a frozen copy of the model, and
+    an oracle that knows the true preferences. Rare IDs are filtered, idle embeddings expire, and the shard is
     killed once and restored. The demo prints a summary and writes summary.json and report.html. It exits
     with 1 if any example was lost or applied twice.
 

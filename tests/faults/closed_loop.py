@@ -58,9 +58,10 @@ def write_job(
     }
     changes: dict[str, Any] = {
         "events": {"path": "events", "listen": events},
-        "serve": {"listen": serve, "impressions": {"item": "item", "top": 25}},
+        "serve": {"listen": serve, "impressions": {"item": "item"}},
         "join": join,
-        "features": [{"name": "user", "kind": "categorical"}, *root["features"][1:]],
+        # These visitors have no position bias, so the last feature is left out.
+        "features": [{"name": "user", "kind": "categorical"}, *root["features"][1:-1]],
         "tables": {},
         "store": {"url": store, "checkpoint_every": "2s"},
         "admin": {"listen": admin},
@@ -131,7 +132,7 @@ class ClosedLoop:
         self.job, self._serve, events, self._admin = write_job(folder, store, counts=counts)
         self._store = store if "://" in store else str(folder / store)
         self.process = self._begin()
-        self.taste = ClickModel()
+        self.taste = ClickModel(position_bias=0.0)
         self._clock = SystemClock()
         self._events = events
         self._per_s = per_s

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,10 +20,11 @@ from trilith.cluster.progress import RunProgress
 from trilith.model.batch import Batch
 from trilith.ps.state.counters import WindowedCounters
 from trilith.tools.demo.comparison import Comparison
+from trilith.tools.demo.earnings import Frozen, earnings
 from trilith.tools.demo.findings import exactly_once
 from trilith.tools.demo.page import demo_page
 from trilith.tools.demo.run import DemoResult
-from trilith.tools.demo.site import ClickModel
+from trilith.tools.demo.site import ClickModel, Visit
 from trilith.tools.demo.summary import summarize
 from trilith.tools.report import render_page
 from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -57,6 +59,7 @@ KEYS = {
     "predict_errors",
     "last_quarter_auc",
     "last_quarter_oracle_auc",
+    *(f"{name}_clicks_per_request" for name in ("live", "frozen", "random", "oracle")),
 }
 # A run shows the whole system once these are above zero.
 SHOWN = ("rows_expired", "user_rows_admitted", "records_replayed", "outage_requests", "examples")
@@ -73,6 +76,7 @@ def demo_that_learned(folder: Path) -> tuple[Path, dict[str, Any]]:
             break
     assert result.output.count("  oracle ") == 2
     for line in (
+        "against random ranking",
         "Frequency filter",
         "Expiry",
         "Sync",
@@ -97,6 +101,7 @@ def test_the_demo_learns_serves_and_reports(demo: tuple[Path, dict[str, Any]]) -
     assert summary["examples"] > 0
     assert summary["predict_requests"] > 0
     assert summary["predict_errors"] == 0
+    assert summary["examples"] <= summary["shown"] == 25 * summary["predict_requests"]
     assert summary["rows"] == summary["rows_admitted"] - summary["rows_expired"]
     html = (out / "report.html").read_text(encoding="utf-8")
     check_self_contained(html)
@@ -157,7 +162,7 @@ def learned(n: int, rng: np.random.Generator, at: int) -> tuple[MicroBatch, Batc
     users, items = rng.integers(0, 50, (2, n))
     times = np.full(n, 1_700_000_000_000_000)
     truth = TASTE.probability(users, items, times).astype(np.float32)
-    columns = pa.RecordBatch.from_pydict({"user": users, "item": items})
+    columns = pa.RecordBatch.from_pydict({"user": users, "item": items, "position": [0] * n})
     labels = (rng.uniform(size=n) < truth).astype(np.float32)
     batch = Batch(n, {}, np.zeros((n, 0), np.float32), times, labels)
     places = np.arange(at, at + n)
@@ -171,6 +176,24 @@ def test_the_demo_writes_only_into_a_folder_of_its_own(tmp_path: Path) -> None:
     assert result.exit_code == 2
     assert "is not empty: it has clicks.csv" in " ".join(result.output.replace("│", " ").split())
     assert (tmp_path / "quarantine.jsonl").read_text() == "of a job"
+
+
+def test_all_rankings_are_scored_on_the_same_visits() -> None:
+    items = np.arange(5)
+    truth = TASTE.probability(np.array([3]), items, np.array([0]))
+    visits = [Visit(at_s, 0, 3, items, np.array([1, 0])) for at_s in (1.0, 2.0)]
+    highest_id_first: Any = SimpleNamespace(predict=lambda columns: columns["item"])
+    found = earnings(visits, TASTE, Frozen(highest_id_first, 1.5))
+    assert found is not None
+    for name, (first, second) in {
+        "live": truth[[1, 0]],
+        "frozen": truth[[4, 3]],
+        "random": np.full(2, truth.mean()),
+        "oracle": np.sort(truth)[[-1, -2]],
+    }.items():
+        assert found.since_freeze(name) == pytest.approx(first + second / 2**0.5)
+    assert found.clicks["frozen"][0] == found.clicks["live"][0]
+    assert earnings(visits, TASTE, Frozen(highest_id_first, 2.5)) is None
 
 
 def test_the_last_quarter_is_the_latest_quarter_of_the_examples() -> None:

@@ -60,11 +60,12 @@ class Comparison:
             self.seconds.append(
                 Second(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
             )
-        users, items = (
+        users, items, positions = (
             numbers_of(records.columns.column(name)).values.astype(np.int64)
-            for name in ("user", "item")
+            for name in ("user", "item", "position")
         )
         truth = self._taste.probability(users, items, batch.event_ts_us).astype(np.float32)
+        truth *= self._taste.attention(positions)
         now = self.seconds[-1]
         now.model.update(probabilities, batch.labels, batch.event_ts_us)
         now.oracle.update(truth, batch.labels, batch.event_ts_us)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base import formatting
+from trilith.tools.demo.earnings import RANKINGS
 from trilith.tools.report import Tile
 
 if TYPE_CHECKING:
@@ -22,8 +23,9 @@ _TOO_SHORT = "the run was too short; try --seconds 10"
 
 
 def findings(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
-    """Describe frequency filtering, expiry, sync, recovery and the exactly-once check."""
+    """Describe the clicks earned, frequency filtering, expiry, sync, recovery and the exactly-once check."""
     return (
+        _earnings(summary),
         _filtering(summary),
         Tile(
             "Expiry",
@@ -33,6 +35,18 @@ def findings(summary: Mapping[str, Number]) -> tuple[Tile, ...]:
         _sync(summary),
         _recovery(summary),
         exactly_once(summary),
+    )
+
+
+def _earnings(summary: Mapping[str, Number]) -> Tile:
+    live, frozen, random, oracle = (summary[f"{name}_clicks_per_request"] for name in RANKINGS)
+    if not (live and frozen and random and oracle):
+        return Tile("Clicks earned", "not measured", _TOO_SHORT)
+    return Tile(
+        "Clicks earned",
+        f"{live:.2f} per request",
+        f"{live / random - 1:+.0%} against random ranking, and {live / frozen - 1:+.0%} against the model "
+        f"frozen at {summary['frozen_at_s']:.0f} s; an oracle earns {oracle:.2f}",
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job import parse_job
@@ -22,7 +23,8 @@ events: {path: events, listen: "127.0.0.1:0"}    # any free port
 serve:
   replicas: 2
   listen: 127.0.0.1:0
-  impressions: {item: item, top: 25}             # the top 25 of 50 candidates are shown
+  impressions: {item: item}                      # requests say `places: 25`, so only 25 of 50 candidates are logged
+  uncertainty: true                              # slates explore items that the model is unsure about
 
 join:                                            # impressions + clicks -> examples
   labels: {click: {window: 2m}}
@@ -41,6 +43,7 @@ features:
   - {name: price, kind: numeric}
   - {name: hour, kind: hour_of_day}
   - {name: segment_x_category, kind: cross, of: [segment, category]}
+  - {name: position, kind: categorical, in_requests: 0}    # corrects for position bias
 
 tables: {users: {admission_window: 30m}}         # older visits do not count toward admission
 
@@ -58,4 +61,6 @@ train:
 
 
 def demo_plan(folder: Path) -> Plan:
-    return resolve(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)
+    plan = resolve(parse_job(JOB_TEXT, file="the demo's job file", folder=folder), follow=True)
+    # Served scores assume the first position. Like the oracle, the metrics must use the actual position.
+    return replace(plan, examples=replace(plan.examples, served=None))

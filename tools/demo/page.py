@@ -29,7 +29,7 @@ def demo_page(seen: DemoResult, summary: Mapping[str, Number], machine: str) -> 
         summary,
         title="Trilith demo",
         subtitle=(
-            "A simulated site requests predictions from two replicas, shows the top items, and reports "
+            "A simulated site requests slates from two replicas, shows them, and reports "
             "the clicks. A factorization machine trains on these events while it serves. Two minutes "
             f"of site time pass in one second. {machine}."
         ),

@@ -1,4 +1,4 @@
-"""The demo's plots: recovery, sync, model against oracle, embeddings, staleness, latency and throughput."""
+"""The demo's plots: clicks, recovery, sync, model quality, embeddings, staleness, latency and throughput."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.tools.demo.earnings import RANKINGS, Earnings
 from trilith.tools.demo.site import SHOWN
 from trilith.tools.demo.summary import percentile
 from trilith.tools.report import (
@@ -28,6 +29,7 @@ from trilith.tools.report import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import F64
     from trilith.tools.demo.comparison import Second
     from trilith.tools.demo.run import DemoResult
     from trilith.tools.demo.site import TimedResponse
@@ -42,6 +44,7 @@ _THIN = 0.2
 def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
     """Return the demo's plots in display order. `run` holds the data for the standard report plots."""
     return (
+        *([_earnings_plot(seen.earnings)] if seen.earnings else []),
         _recovery_plot(seen),
         _staleness_plot(seen),
         rows_plot(seen.history),
@@ -53,6 +56,27 @@ def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
         _latency_over_time_plot(seen.answers),
         speed_plot(seen.history),
         _calibration_plot(seen),
+    )
+
+
+def _earnings_plot(found: Earnings) -> Plot:
+    def means(values: F64) -> list[float]:
+        return [float(part.mean()) for part in np.array_split(values, min(len(values), 20))]
+
+    lines = tuple(
+        Series(name, means(found.at_s), means(found.clicks[name]), color, dashed=name != "live")
+        for color, name in enumerate(RANKINGS)
+    )
+    bands = (Band(found.frozen_s, lines[0].xs[-1], "after the freeze"),)
+    chart = LineChart(
+        "Clicks earned", SINCE_START, "clicks per request", lines, "{:.2f}", bands=bands
+    )
+    return Plot(
+        "Clicks earned",
+        "Expected clicks of the served slates (live), and of other rankings of the same candidates. The frozen "
+        "copy of the model no longer trains, so it misses new items and trends. The summary covers the shaded time.",
+        line_chart(chart),
+        tuple((one.name, one.color) for one in lines),
     )
 
 

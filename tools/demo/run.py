@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from trilith.api.model import load
 from trilith.tools.demo.audit import audit
 from trilith.tools.demo.comparison import Comparison
+from trilith.tools.demo.earnings import Earnings, Frozen, earnings
 from trilith.tools.demo.loop import DemoLoop
 from trilith.tools.demo.site import ClickModel, Site
 
@@ -38,7 +40,7 @@ class DemoResult:
     """The measurements of a demo run. `shown` and `clicks` are counted by the simulated site.
 
     `metrics` is grouped by event time, and `comparison` by wall-clock second. `syncs` holds a replica's
-    totals at some seconds since the start. `outage` is None if the run ended too early for one.
+    totals at some seconds since the start. `outage` and `earnings` are None if the run ended too early.
     """
 
     metrics: ProgressiveMetrics
@@ -53,6 +55,7 @@ class DemoResult:
     syncs: tuple[tuple[float, SyncTotals], ...] = ()
     outage: Outage | None = None
     audit: Audit | None = None
+    earnings: Earnings | None = None
 
 
 def run_demo(
@@ -76,7 +79,7 @@ def run_demo(
     history: list[RunProgress] = []
     syncs: list[tuple[float, SyncTotals]] = []
     started: list[DemoLoop] = []
-    outage = None
+    outage = frozen = None
 
     def record(progress: RunProgress) -> None:
         history.append(progress)
@@ -100,6 +103,9 @@ def run_demo(
                     outage = loop.kill_shard(
                         clock, stop, began_s=began_s, down_s=down_s, notify=notify
                     )
+                # The frozen ranking uses the model of a checkpoint from a third of the way into the run.
+                if outage and not frozen and (at_s := clock.monotonic_s() - began_s) > seconds / 3:
+                    frozen = Frozen(load(folder / "store"), at_s)
         finally:
             site.stop()
         metrics, latest = loop.metrics, loop.progress
@@ -116,4 +122,5 @@ def run_demo(
         syncs=tuple(syncs),
         outage=outage,
         audit=audit(plan, folder / "events" / "examples"),
+        earnings=earnings(site.visits, taste, frozen),
     )

@@ -1,4 +1,4 @@
-"""A simulated site whose visitors see the model's top items and click some of them a little later.
+"""A simulated site whose visitors see the server's slates and click some of them a little later.
 
 The true click probabilities are known, which gives an oracle. Popularity drifts, and items are replaced.
 """
@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 # The number of items that a visitor sees.
 SHOWN = 25
+# The site keeps an evenly spaced sample of fewer visits than this.
+_MOST_VISITS = 1_500
 # Splitmix64's step, 2^64 over the golden ratio.
 _GOLDEN = 0x9E3779B97F4A7C15
 # An item ID is its catalog position plus this times the number of earlier items in that position.
@@ -35,12 +37,14 @@ _USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
 class ClickModel:
     """The simulated users' true click probabilities.
 
-    `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time.
+    `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time. A visitor
+    notices the item at rank r with probability r ** -position_bias.
     """
 
     seed: int = 7
     life_s: float = 3 * 3_600.0
     drift_s: float = 4 * 3_600.0
+    position_bias: float = 0.5
 
     def item_at(self, places: I64, now_us: int) -> I64:
         """Return the IDs of the items now at these catalog positions, int64[n]. Replacements are staggered."""
@@ -57,8 +61,20 @@ class ClickModel:
         price: F64 = np.exp(2.0 + self._bell(items, 4)).round(2)
         return price
 
+    def context(self, users: I64) -> dict[str, Any]:
+        """Return the feature columns of these users."""
+        return {"user": users, "segment": self.segment(users), "device": users % _DEVICES}
+
+    def attributes(self, items: I64) -> dict[str, Any]:
+        """Return the feature columns of these items."""
+        return {"item": items, "category": self.category(items), "price": self.price(items)}
+
+    def attention(self, positions: I64) -> F64:
+        """Return the probability that a visitor notices each position, counted from 0."""
+        return (positions.astype(np.float64) + 1) ** -self.position_bias
+
     def probability(self, users: I64, items: I64, at_us: I64) -> F64:
-        """Return the true click probabilities. All arguments are int64[n]."""
+        """Return the true click probabilities of noticed items. All arguments are int64[n]."""
         pair = self.segment(users) * _CATEGORIES + self.category(items)
         phase = at_us / 1e6 / self.drift_s + self._draw(items, 5)
         logit = (
@@ -94,11 +110,21 @@ class TimedResponse:
     staleness_s: float
 
 
+class Visit(NamedTuple):
+    """One served request. `shown` holds indexes into `items`, the candidates, in display order."""
+
+    at_s: float
+    event_ts_us: int
+    user: int
+    items: I64
+    shown: I64
+
+
 class Site:
     """A background thread that simulates one visitor after another.
 
     Event time runs `speed` times faster than the clock, and reaches the present after `seconds`. Read the
-    counters and `answers` after stop().
+    counters, `answers` and `visits` after stop().
     """
 
     def __init__(
@@ -115,13 +141,14 @@ class Site:
         delay_s: float = 20.0,
         one_time_share: float = 0.0,
     ) -> None:
-        """Set up the site. Up to `per_s` visits a second each score `candidates` items and show the top
-        `shown`.
+        """Set up the site. Up to `per_s` visits a second each score `candidates` items and show `shown`.
 
         `delay_s` is the mean event time from an impression to its click. `one_time_share` is the share of
         visits by users who never return.
         """
         self.answers: list[TimedResponse] = []
+        self.visits: list[Visit] = []
+        self._stride = 1
         self.errors: Counter[str] = Counter()
         self.shown = self.clicks = 0
         self._client = client
@@ -130,7 +157,7 @@ class Site:
         self._speed = speed
         self._interval_s = 1.0 / per_s
         self._candidates = candidates
-        self._best = shown
+        self._places = shown
         self._delay_us = delay_s * 1e6
         self._one_time_share = one_time_share
         self._one_time_users = count(_USERS)
@@ -172,26 +199,27 @@ class Site:
             user[0] = next(self._one_time_users)
         places = self._rng.choice(_PLACES, self._candidates, replace=False)
         items = self._taste.item_at(places, now_us)
-        context = {
-            "user": int(user[0]),
-            "segment": int(self._taste.segment(user)[0]),
-            "device": int(user[0]) % _DEVICES,
-        }
-        categories, prices = self._taste.category(items), self._taste.price(items)
-        requested: list[dict[str, Any]] = [
-            {"item": item, "category": category, "price": price}
-            for item, category, price in zip(
-                items.tolist(), categories.tolist(), prices.tolist(), strict=True
-            )
-        ]
+        context = {name: int(one[0]) for name, one in self._taste.context(user).items()}
+        columns = self._taste.attributes(items)
+        rows = zip(*(one.tolist() for one in columns.values()), strict=True)
+        requested = [dict(zip(columns, row, strict=True)) for row in rows]
         began_s = self._clock.monotonic_s()
-        response = self._client.predict(context, requested, event_ts_us=now_us)
+        response = self._client.predict(context, requested, places=self._places, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
         self.answers.append(
             TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, response.staleness_s)
         )
-        best = items[np.argsort(-response.probabilities, kind="stable")[: self._best]]
+        assert response.slate is not None  # noqa: S101  # the request has places
+        shown = response.slate.candidates
+        if len(self.answers) % self._stride == 0:
+            self.visits.append(
+                Visit(ended_s - self._began_s, now_us, context["user"], items, shown)
+            )
+        if len(self.visits) == _MOST_VISITS:
+            self.visits, self._stride = self.visits[1::2], 2 * self._stride
+        best = items[shown]
         liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
+        liked *= self._taste.attention(np.arange(len(best)))
         self.shown += len(best)
         for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
             delay_us = round(self._rng.exponential(self._delay_us))

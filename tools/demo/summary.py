@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.serving.replica.replica import SyncTotals
+from trilith.tools.demo.earnings import RANKINGS
 
 if TYPE_CHECKING:
     from trilith.tools.demo.run import DemoResult
@@ -51,9 +52,18 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "quarantined": sum(final.quarantined.values()),
         "batches_dropped": final.batches_dropped,
         "elapsed_s": final.elapsed_s,
+        **_earnings(seen),
         **_sync(seen),
         **_outage(seen),
         **_audit(seen),
+    }
+
+
+def _earnings(seen: DemoResult) -> dict[str, Number]:
+    found = seen.earnings
+    return {"frozen_at_s": found.frozen_s if found else None} | {
+        f"{name}_clicks_per_request": found.since_freeze(name) if found else None
+        for name in RANKINGS
     }
 
 
