@@ -11,6 +11,7 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.cli.terminal.console import console
 from trilith.cluster.errors import RunError
+from trilith.cluster.loop_diagnosis import loop_figures
 from trilith.cluster.verdict import (
     HEADINGS,
     label_row,
@@ -63,6 +64,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table = Table(title=str(found["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
+    for name, value, note in loop_figures(found):
+        table.add_row(name, f"{value} {note}")
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
         table.add_row("  from earlier runs", f"{found['examples_before']:,}")

@@ -22,9 +22,10 @@ from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
+from trilith.cluster.loop_diagnosis import loop_figures
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from rich.console import RenderableType
     from rich.live import Live
@@ -184,7 +185,10 @@ class JsonReporter:
             return
         self._due_s, self._state = now_s + _LINE_EVERY_S, progress.state
         found = asdict(progress)
-        del found["retrieval"], found["has_labels"]
+        del found["retrieval"], found["has_labels"], found["loop"], found["loop_problem"]
+        if progress.loop:
+            problem = progress.loop_problem and str(progress.loop_problem)
+            found = {**progress.loop, "loop_problem": problem, **found}
         if not progress.has_labels:
             found = {name: value for name, value in found.items() if name not in _OF_LABELS}
         if progress.retrieval is not None:
@@ -198,9 +202,13 @@ class JsonReporter:
 
 
 def progress_line(progress: RunProgress) -> str:
+    figures = loop_figures(progress.loop)
     parts = [f"{progress.elapsed_s:7.1f} s", f"{progress.examples:,} examples"]
     if progress.state == _TRAINING:
         parts.append(formatting.rate(progress.examples_per_s))
+    parts += [
+        f"{name} {value} ({note})" for name, value, note in figures if value != formatting.UNKNOWN
+    ]
     if progress.rmse is not None:
         parts.append(f"rmse {formatting.amount(progress.rmse)}")
     elif progress.has_labels:
@@ -232,6 +240,8 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(progress.stall)
     if progress.underperformance is not None:
         parts.append("{}; likely cause: {}".format(*progress.underperformance))
+    if progress.loop_problem is not None:
+        parts.append(progress.loop_problem.text)
     return "  ".join(parts)
 
 
@@ -293,8 +303,23 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         lines.append(Text(progress.stall, "red"))
     if progress.underperformance is not None:
         lines.append(Text("{}; likely cause: {}".format(*progress.underperformance), "yellow"))
-    panel = Panel(Group(grid, *lines), title=title, title_align="left", expand=False)
+    if progress.loop_problem is not None:
+        lines.append(Text(str(progress.loop_problem), "yellow"))
+    panel = Panel(
+        Group(*loop_lines(progress.loop), grid, *lines),
+        title=title,
+        title_align="left",
+        expand=False,
+    )
     return Constrain(panel, _PANEL_COLUMNS)
+
+
+def loop_lines(metrics: Mapping[str, float | None]) -> list[Text]:
+    """Render what a closed loop earns. Other jobs get no lines."""
+    return [
+        Text.assemble((f"{name:<19}", "dim"), (f"{value:>6} ", "bold"), (note, "dim"))
+        for name, value, note in loop_figures(metrics)
+    ]
 
 
 def state_text(progress: RunProgress) -> str:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.diagnosis import Underperformance
+    from trilith.cluster.loop_diagnosis import LoopProblem
     from trilith.worker.metrics.retrieval import RetrievalSummary
 
 
@@ -33,6 +34,7 @@ class RunProgress:
     history: The progress through the historical data, until training reaches the live stream.
     held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
     retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
+    loop: The metrics of what a closed loop earns, by name.
     """
 
     elapsed_s: float
@@ -73,6 +75,8 @@ class RunProgress:
     retrieval: RetrievalSummary | None = None
     has_labels: bool = True
     catalog_updates: int = 0
+    loop: Mapping[str, float | None] = field(default_factory=dict)
+    loop_problem: LoopProblem | None = None
 
     @property
     def finished(self) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
+from trilith.cluster.loop_diagnosis import judge_loop
 from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.metrics.summary import together
 
@@ -86,6 +87,19 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
+    """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good."""
+    model = _of_model(metrics)
+    if metrics.earnings is None or not metrics.earnings.periods():
+        return model
+    good, text = judge_loop(metrics.earnings)
+    if good is False and model.good:
+        return Verdict(False, text)
+    if model.good is False:
+        good = None if good else False
+    return Verdict(good, f"{text} Predictions: {model.text}")
+
+
+def _of_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
     if metrics.retrieval is None:
         return _of_predictions(metrics)
@@ -216,7 +230,7 @@ def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
-        verdict = verdict_on(own)
+        verdict = _of_model(own)
         found[name] = {
             "verdict": verdict.text,
             "verdict_good": verdict.good,

@@ -47,7 +47,7 @@ from trilith.job.resolve_runtime import (
     store_section,
     train_section,
 )
-from trilith.job.resolve_served import served_scores
+from trilith.job.resolve_served import loop_of, served_scores
 from trilith.job.resolve_shards import shard_specs
 from trilith.job.resolve_state import with_enrichers, with_state_tables
 from trilith.job.resolve_statistics import slate_column_of, slate_columns, with_statistics
@@ -59,6 +59,7 @@ from trilith.model.features import describe_features
 from trilith.model.tiers import TieredModel
 from trilith.ps.optimizers import Kalman
 from trilith.ps.store.definition import Definition
+from trilith.worker.metrics.earnings import columns_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -133,7 +134,7 @@ def resolve(
         train,
         grain=model.grain,
         growth=growth_of(job, model, is_plain_run=is_plain_run),
-        metrics=replace(train.metrics, shown=shown),
+        metrics=replace(train.metrics, shown=shown, loop=None if source else loop_of(job)),
     )
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
@@ -145,11 +146,12 @@ def resolve(
 
     def open_all(examples: ExampleSpec) -> Source:
         needed = source_columns(examples, train)
+        optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
         return open_staged(
             job,
             needed,
             errors,
-            also=[name for name in examples.optional_columns if name not in needed],
+            also=[name for name in optional if name not in needed],
             follow=follow,
             events_at=events_at,
         )

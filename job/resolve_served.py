@@ -1,4 +1,4 @@
-"""Decide whether a job's metrics score the predictions that its impressions logged."""
+"""Decide what the metrics of a closed loop measure: the served predictions, and the clicks earned."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from trilith.job.job_columns import named_columns
 from trilith.job.resolve_examples import draws_negatives
 from trilith.job.resolve_streams import reads_examples
 from trilith.model.served_scores import ServedScores
+from trilith.worker.metrics.spec import LoopSpec
 
 if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
@@ -34,3 +35,21 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
 
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
     return ServedScores(SCORE, MODEL, job.name, of_numbers)
+
+
+def loop_of(job: LoadedJob) -> LoopSpec | None:
+    """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples."""
+    settings, join, logged = job.settings, job.settings.join, job.settings.serve.impressions
+    if join is None or not reads_examples(job, join) or draws_negatives(job):
+        return None
+    trained = [one.column for one in (settings.label, *(settings.labels or ())) if one is not None]
+    name = next(name for name in (*trained, *join.labels) if name in join.labels)
+    label, first_s, pending_s = join.labels[name], join.first_window or 0.0, 0.0
+    adds_late = label.value in ("occurred", "first")
+    if join.policy == "fake_negatives":
+        pending_s = label.window
+    elif join.policy == "two_windows" and label.window > first_s and adds_late:
+        pending_s = max(one.window for one in join.labels.values()) - first_s
+    names_items = logged is None or logged.item is not None
+    logs_all = logged is not None and logged.top is None
+    return LoopSpec(name, pending_s, adds_late, names_items, logs_all)

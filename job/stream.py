@@ -84,7 +84,10 @@ def open_stream(
     ):
         size_at = batch_sizes(plan, len(states)) if _splits_freely(plan, stage) else None
         delay = None if number else plan.train.delay
-        prepared = prepare(stream, plan.examples, clock, size_at, plan.train.unique, delay)
+        is_loop = plan.train.metrics.loop is not None and stage != "history"
+        prepared = prepare(
+            stream, plan.examples, clock, size_at, plan.train.unique, delay, keeps_raw=is_loop
+        )
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
         if plan.train.replay is not None:

@@ -66,6 +66,26 @@ STATS = (
     ),
 )
 ROWS: dict[str, tuple[Graph, ...]] = {
+    "What the closed loop earns": (
+        Graph("Clicks per request", "none", {"{{over}}": "trilith_loop_clicks_per_request{}"}),
+        Graph(
+            "Concentration in the first position",
+            "percentunit",
+            {
+                "top item, {{over}}": "trilith_loop_top_item_share{}",
+                "1 / effective items, {{over}}": "1 / trilith_loop_effective_items{}",
+            },
+        ),
+        Graph(
+            "Lift over random slates",
+            "percentunit",
+            {
+                name: f'trilith_loop_{name}{{over="all",}}'
+                for name in ("lift", "lift_low", "lift_high")
+            },
+            "The gain in clicks per request, with its 95% interval. It needs serve.random_share.",
+        ),
+    ),
     "Training": (
         Graph(
             "Examples per second",

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.passes import LABELS, pass_of
+from trilith.ingest.stream.events import COUNTER
 from trilith.model.assemble import select
 from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.earnings import columns_of
 from trilith.worker.quarantine import QuarantineState
 from trilith.worker.state import WorkerState
 from trilith.worker.step import BatchResult
@@ -19,6 +21,8 @@ from trilith.worker.usability import Usability
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    import pyarrow as pa
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
@@ -70,6 +74,8 @@ class Ledger:
         self._metrics = metrics
         self._unscored: list[tuple[F32, F32, I64, I64, F32 | None, U64 | None]] = []
         self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None]] = []
+        self._uncounted: list[pa.RecordBatch] = []
+        self._uncounted_rows = 0
         self.quarantine = quarantine
         self.validating = True
         self.examples = 0
@@ -89,6 +95,7 @@ class Ledger:
     def metrics(self) -> ProgressiveMetrics:
         """The metrics of all recorded batches."""
         self._count_scores()
+        self._count_earnings()
         return self._metrics
 
     def account(self, prepared: Prepared, learned: BatchResult) -> int:
@@ -182,6 +189,8 @@ class Ledger:
     ) -> int:
         records, batch = prepared.records, prepared.batch
         self.quarantine.add(records.rejected)
+        if prepared.raw is not None and self.validating:
+            self._record_earnings(prepared.raw)
         is_new = self._move_to(batch.spans, records.skipped)
         if is_new and self.validating:
             self._judge(prepared, learned)
@@ -232,6 +241,23 @@ class Ledger:
         if self._on_batch is not None:
             self._on_batch(records, as_logged, probabilities)
         return batch.size - updates
+
+    def _record_earnings(self, raw: MicroBatch) -> None:
+        """Buffer the records of a closed loop that lie beyond the counted offsets."""
+        if any(one.begin < self.positions.get(one.partition, 0) for one in raw.spans):
+            raw = raw.only(raw.rows_from(self.positions))
+        wanted = {COUNTER, *columns_of(self._metrics.spec.loop)}
+        names = [name for name in raw.columns.schema.names if name in wanted]
+        if names and raw.columns.num_rows:
+            self._uncounted.append(raw.columns.select(names))
+            self._uncounted_rows += raw.columns.num_rows
+        if self._uncounted_rows >= 4 * _SCORED_TOGETHER:
+            self._count_earnings()
+
+    def _count_earnings(self) -> None:
+        batches, self._uncounted, self._uncounted_rows = self._uncounted, [], 0
+        if batches and self._metrics.earnings is not None:
+            self._metrics.earnings.update(batches)
 
     def _observe_events(self, batch: Batch, weights: F32) -> None:
         """Show the guard the features of a recommender's events, without catalog updates and with no labels."""

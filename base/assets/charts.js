@@ -33,6 +33,7 @@ const charts = (() => {
     count: short,
     seconds,
     metric: (value) => value.toFixed(4),
+    percent: (value) => `${trimmed(100 * value, Math.abs(value) < 0.1 ? 1 : 0)} %`,
     ratio: (value) => value.toFixed(3),
     number: (value) => String(Number(value.toPrecision(4))),
   };
@@ -237,7 +238,7 @@ const charts = (() => {
 
   /* Format axis ticks with just enough digits to distinguish them. */
   const labels = (splits, kind) => {
-    if (kind === "seconds" || kind === "count") return splits.map((y) => formats[kind](y));
+    if (["seconds", "count", "percent"].includes(kind)) return splits.map((y) => formats[kind](y));
     if (Math.max(...splits.map(Math.abs)) >= 1e4) return splits.map(short);
     const step = splits.length > 1 ? splits[1] - splits[0] : 1;
     const isWhole = (digits) => Math.abs(step * 10 ** digits - Math.round(step * 10 ** digits)) < 1e-6;

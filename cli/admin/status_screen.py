@@ -18,6 +18,7 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.cli.admin import screen
+from trilith.cli.reporter import loop_lines
 from trilith.cli.terminal.console import console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.worker_skew import WorkerSkew
@@ -64,7 +65,8 @@ def watch(job: AdminTarget, first: JobStatus, interval_s: float) -> None:
 
 
 def status_panel(status: JobStatus) -> RenderableType:
-    parts: list[RenderableType] = [_title(status), *_problems(status.problems), _metrics(status)]
+    parts: list[RenderableType] = [_title(status), *_problems(status.problems)]
+    parts += [*loop_lines(status.metrics), _metrics(status)]
     if status.shards:
         parts.append(_shards_table(status.shards))
     if status.replicas:
@@ -149,6 +151,7 @@ def _metrics(status: JobStatus) -> RenderableType:
     cells += [
         (name.replace("_", " "), formatting.number(value, 4))
         for name, value in status.metrics.items()
+        if not name.startswith("loop_")
     ]
     texts = [Text.assemble((f"{label} ", "dim"), (value, "bold")) for label, value in cells]
     return Constrain(Columns(texts, padding=(0, 2)), _METRICS_COLUMNS)

@@ -16,7 +16,7 @@ from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import live, recognise, retained
 from trilith.ps.stream import stage_of
 from trilith.worker.heartbeat import Assignment
-from trilith.worker.metrics.progressive import popularity_state
+from trilith.worker.metrics.progressive import carried_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -234,7 +234,7 @@ class Ownership:
         continues = is_fresh and len(own) == len(self._known)
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
-            state = replace(state, metrics=popularity_state(state.metrics))
+            state = replace(state, metrics=carried_state(state.metrics))
         return Assignment(generation, own, self.skips, state, continues, len(self._known))
 
     def _deal(self, live: dict[int, str]) -> list[int]:

@@ -24,7 +24,8 @@ LEVELS: tuple[Level, ...] = ("bad", "warning")
 # The subject of a problem. shard (its leader), worker, replica, events: the process is down. leader, standby:
 # a shard lacks one. source: it is unreadable. learning, joining: it is stalled. trainer: the job that trains
 # a served model. following: a replica serves but gets no updates. weights: the served weights are stale.
-# quality: the model is worse than the base-rate baseline.
+# quality: the model is worse than the base-rate baseline. loop: a closed loop has collapsed, earns no more
+# than random slates, or trains on candidates that were not shown.
 Kind = Literal[
     "job",
     "paused",
@@ -46,6 +47,7 @@ Kind = Literal[
     "requests",
     "predictions",
     "quality",
+    "loop",
 ]
 
 

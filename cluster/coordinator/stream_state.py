@@ -61,6 +61,7 @@ def summary_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
     Ranking metrics, top-k metrics and their baselines are included if they are measured.
     """
     return {
+        **({} if metrics.earnings is None else metrics.earnings.metrics()),
         **(_of_labels(metrics) if metrics.spec.has_labels else {}),
         **_of_retrieval(metrics),
         **({"served_share": metrics.served_share} if metrics.served else {}),

@@ -20,6 +20,7 @@ from trilith.cluster.coordinator.status import (
 )
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
 from trilith.cluster.diagnosis import Underperformance, underperformance
+from trilith.cluster.loop_diagnosis import LoopProblem, loop_problem
 from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 _TABLES_S = 1.0
 # Comparing the model with the baseline takes milliseconds, and the result changes slowly.
 _COMPARE_S = 5.0
+# A lasting problem of a closed loop is logged this often.
+_WARN_S = 3_600.0
 
 
 class RunningJob:
@@ -76,6 +79,8 @@ class RunningJob:
         }
         self._tables_due_s = float("-inf")
         self._compared: tuple[float, Underperformance | None] = float("-inf"), None
+        self._diagnosed: tuple[float, LoopProblem | None] = float("-inf"), None
+        self._warn_at_s: dict[str, float] = {}
         state = coordinator.job.members.merged()
         self._examples_before = 0 if state is None else state.examples
         self._began_s = coordinator.job.clock.monotonic_s()
@@ -183,7 +188,21 @@ class RunningJob:
             catalog_updates=0 if stream is None else stream.catalog_updates,
             batches_dropped=0 if stream is None else stream.batches_dropped,
             underperformance=self._underperformance(status.shards),
+            loop_problem=self._loop_problem(),
         )
+
+    def _loop_problem(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
+        """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""
+        job, spec = self.coordinator.job, self.coordinator.plan.train.metrics
+        now_s, (due_s, found) = job.clock.monotonic_s(), self._diagnosed
+        if spec.loop is not None and (final is not None or now_s >= due_s):
+            metrics = final or metrics_of(job.members.recently_merged(), spec)
+            found = loop_problem(metrics.earnings)
+            self._diagnosed = now_s + _COMPARE_S, found
+            if found and final is None and now_s >= self._warn_at_s.get(found.cause, now_s):
+                self._warn_at_s[found.cause] = now_s + _WARN_S
+                job.notify(f"warning: {found}")
+        return found
 
     def _underperformance(
         self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
@@ -265,6 +284,8 @@ class RunningJob:
             held=() if job.publishing.hold is None else job.publishing.hold.reasons,
             stall=next((one.text for one in found), ""),
             skew=WorkerSkew.of(shards),
+            loop={name: value for name, value in summary.items() if name.startswith("loop_")},
+            loop_problem=self._loop_problem(metrics if ended or stopped else None),
             underperformance=self._underperformance(shards, metrics if ended or stopped else None),
         )
 

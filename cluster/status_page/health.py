@@ -38,10 +38,16 @@ def problems_of(job: JobSnapshot) -> list[Problem]:
             *_of_store(job),
             *(problem for rule in _RULES for problem in rule(job)),
             *_of_requests(job.lately),
+            *_of_loop(job),
             *_of_predictions(job),
             *_of_quality(job),
         ]
     )
+
+
+def _of_loop(job: JobSnapshot) -> Iterator[Problem]:
+    if (found := job.loop_problem) is not None:
+        yield Problem("warning", found.text, f"likely cause: {found.cause}", "loop")
 
 
 def _of_quality(job: JobSnapshot) -> Iterator[Problem]:

@@ -30,6 +30,7 @@ class Sample(NamedTuple):
         weights if no updates arrive. Unknown while another job's model is live.
     auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
     hit_rate, popular_hit_rate: The same for HR@k, of the model and of recently popular items.
+    clicks_per_request, top_item_share: For the recent requests of a closed loop. lift*: For all its requests.
     """
 
     examples_per_s: float
@@ -44,6 +45,11 @@ class Sample(NamedTuple):
     rows: float
     hit_rate: float
     popular_hit_rate: float
+    clicks_per_request: float
+    top_item_share: float
+    lift: float
+    lift_low: float
+    lift_high: float
 
 
 _UNKNOWN = Sample(*[float("nan")] * len(Sample._fields))
@@ -166,6 +172,11 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
         rows=sum(shard.rows for shard in status.shards),
         hit_rate=window(hit_rate),
         popular_hit_rate=window(f"{hit_rate}_popular"),
+        clicks_per_request=_or_nan(metrics.get("loop_recent_clicks_per_request")),
+        top_item_share=_or_nan(metrics.get("loop_recent_top_item_share")),
+        lift=_or_nan(metrics.get("loop_lift")),
+        lift_low=_or_nan(metrics.get("loop_lift_low")),
+        lift_high=_or_nan(metrics.get("loop_lift_high")),
     )
 
 

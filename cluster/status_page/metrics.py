@@ -48,6 +48,7 @@ class JobMetrics:
     def collect(self) -> Iterator[Metric]:
         job = self._take()
         yield from _job(job)
+        yield from _loop(job.status.metrics)
         yield from _training(job)
         yield from _shards(job)
         yield from _tables(job.tables)
@@ -139,6 +140,22 @@ def _processes(job: JobSnapshot) -> list[str]:
     return [*names, *(name for name in job.absent if name not in names)]
 
 
+def _loop(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
+    for name in ("requests", "clicks"):
+        text = f"The closed loop's {name}, counted when training reads their examples."
+        yield _counter(f"loop_{name}", text, _one(metrics.get(f"loop_{name}")))
+    for name, text in (
+        ("clicks_per_request", "Clicks per request of the closed loop."),
+        ("top_item_share", "Share of the most frequent item in the first position."),
+        ("effective_items", "Effective number of items in the first position."),
+        ("lift", "Relative gain in clicks per request over random slates. 0 is no gain."),
+        ("lift_low", "Lower end of the 95% interval of the lift."),
+        ("lift_high", "Upper end of the 95% interval of the lift."),
+    ):
+        total, recent = metrics.get(f"loop_{name}"), metrics.get(f"loop_recent_{name}")
+        yield _gauge(f"loop_{name}", text, [(("all",), total), (("recent",), recent)], ("over",))
+
+
 def _training(job: JobSnapshot) -> Iterator[Metric]:
     status = job.status
     yield _counter("training_examples", "Examples trained on.", _one(status.examples))
@@ -153,6 +170,7 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
         [
             ((name.removeprefix("window_"), "window" if "window_" in name else "all"), value)
             for name, value in status.metrics.items()
+            if not name.startswith("loop_")
         ],
         ("metric", "over"),
     )

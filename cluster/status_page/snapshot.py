@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.cluster.diagnosis import Underperformance
+    from trilith.cluster.loop_diagnosis import LoopProblem
     from trilith.ingest.joiner.records import JoinCounts
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import TableStatus
@@ -58,3 +59,4 @@ class JobSnapshot:
     is_replaced: bool = False
     lately: RequestCounts = field(default_factory=RequestCounts)
     underperformance: Underperformance | None = None
+    loop_problem: LoopProblem | None = None

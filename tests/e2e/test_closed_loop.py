@@ -21,7 +21,7 @@ from tests.ingest.kafka.broker import broker, make_topic, produce
 from tests.more import more
 from trilith import Client
 from trilith.base.clock import SystemClock
-from trilith.cluster.coordinator.stream_state import state_in
+from trilith.cluster.coordinator.stream_state import metrics_of, state_in
 from trilith.cluster.progress import RunProgress
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import load_job, parse_job
@@ -124,6 +124,8 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
     assert manifest.positions == {name: plan.source.records(name) for name in owned}
     assert all(manifest.positions.values())
     assert state_in(manifest).examples == used == len(examples)
+    earned = metrics_of(state_in(manifest), plan.train.metrics).earnings.total()
+    assert (earned.requests, earned.clicks) == (162, 162)
 
 
 @pytest.mark.system
@@ -157,6 +159,7 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
             produce(servers, "actions", [json.dumps(click).encode() for click in clicks])
             wait_learned(100)
             assert run.progress().examples == 100
+            assert run.progress().loop["loop_clicks_per_request"] == 1
             caught_up(run)
             [liked, other] = predict.predict({"user_id": 7}, TWO).probabilities
     assert liked > 0.5 > other

@@ -140,3 +140,4 @@ def test_a_running_loop_reports_the_log_loss_of_its_responses(tmp_path):
         loop.wait_for(len(served))
         until(lambda: loop.metrics.served == len(served), "the metrics are reported")
         assert loop.metrics.totals().log_loss == pytest.approx(-np.log1p(-served).mean(), abs=1e-5)
+        assert loop.metrics.earnings.total().requests == 50

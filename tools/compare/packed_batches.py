@@ -62,6 +62,7 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
             records=replace(records, columns=_NO_RECORDS),
             batch=replace(batch, columns={}),
             lookups=None,
+            raw=None,
         ),
         np.concatenate(fids) if fids else np.empty(0, np.uint64),
         (*batch.columns,),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from trilith.cluster.loop_diagnosis import loop_problem
 from trilith.cluster.verdict import (
     describe_freshness,
     describe_served,
@@ -29,8 +30,10 @@ def outcome(
     totals, ranking, windows = metrics.totals(), metrics.ranking(), metrics.windows()
     latest, retrieval = latest_half(windows), metrics.retrieval
     verdict, freshness, plain = verdict_on(metrics), metrics.freshness(), metrics.plain_order()
+    loop, problem = metrics.earnings, loop_problem(metrics.earnings)
     found: dict[str, Any] = {
         "job": name,
+        **({} if loop is None else {**loop.metrics(), "loop_problem": problem and str(problem)}),
         "verdict": verdict.text,
         "verdict_good": verdict.good,
         "likely_cause": progress.underperformance and progress.underperformance.cause,

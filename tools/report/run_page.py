@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
+from trilith.cluster.loop_diagnosis import loop_figures
 from trilith.cluster.verdict import (
     CAPTION,
     HEADINGS,
@@ -71,6 +72,7 @@ def run_tiles(run: Run) -> tuple[Tile, ...]:
     per_s = learned / final.elapsed_s if final.elapsed_s > 0 else None
     own = _rate_tiles(run, total) if total.errors is None else _number_tiles(total, total.errors)
     return (
+        *(Tile(name.capitalize(), value, note) for name, value, note in loop_figures(final.loop)),
         *_retrieval_tiles(run),
         *(own if run.metrics.spec.has_labels else ()),
         Tile("Examples", f"{final.examples:,}", formatting.rate(per_s) if per_s else "trained on"),

@@ -9,6 +9,7 @@ from trilith.base.units import format_duration
 from trilith.tools.report.charts import Level, LineChart, Series, line_chart
 from trilith.tools.report.page import Plot
 from trilith.tools.report.run import course
+from trilith.worker.metrics.traffic import Traffic, combined
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,7 +35,7 @@ _MOST_STEPS = 60
 def run_plots(run: Run) -> tuple[Plot, ...]:
     """Return a run's plots, most important first, omitting plots with too little data."""
     points = course(run.metrics.windows())
-    plots = _retrieval_plots(run)
+    plots = loop_plots(run) + _retrieval_plots(run)
     if len(points) >= _LEAST_POINTS and points[0].metrics.errors is not None:
         plots += [_error_plot(run, points), _mean_plot(run, points)]
     elif len(points) >= _LEAST_POINTS:
@@ -48,6 +49,34 @@ def run_plots(run: Run) -> tuple[Plot, ...]:
         plots += [rows_plot(run.history)] if run.metrics.spec.has_labels else []
         plots.append(speed_plot(run.history))
     return tuple(plots)
+
+
+def loop_plots(run: Run) -> list[Plot]:
+    """Plot a closed loop's clicks per request and the concentration of its first position."""
+    if (earnings := run.metrics.earnings) is None:
+        return []
+    least = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
+    points, times, held = {}, [], Traffic()
+    for start_s, one in earnings.periods(complete=True):
+        times.append(start_s)
+        if (held := combined([held, one])).requests >= least:
+            points[(times[0] + start_s) / 2], times, held = held, [], Traffic()
+    plots = []
+    for name, meaning in (
+        ("clicks_per_request", "Each click counts at the time of its request; higher is better."),
+        (
+            "top_item_share",
+            "The share of requests that had the most frequent item in the first position.",
+        ),
+    ):
+        label = name.replace("_", " ")
+        line = Series(label, [*points], [getattr(one, name) for one in points.values()], 0)
+        if sum(y is not None for y in line.ys) >= _LEAST_POINTS:
+            chart = LineChart(
+                label, "event time, UTC", label, (line,), "{:.4f}", from_zero=True, x_is_time=True
+            )
+            plots.append(Plot(label.capitalize(), meaning, line_chart(chart), _legend(line)))
+    return plots
 
 
 def _retrieval_plots(run: Run) -> list[Plot]:

@@ -27,7 +27,9 @@ class HeadMetrics(ProgressiveMetrics):
 
     def __init__(self, spec: MetricsSpec) -> None:
         self.others = {
-            name: ProgressiveMetrics(replace(spec, of_numbers=of_numbers, heads=(), top_k=None))
+            name: ProgressiveMetrics(
+                replace(spec, of_numbers=of_numbers, heads=(), top_k=None, loop=None)
+            )
             for name, of_numbers in spec.heads[1:]
         }
         super().__init__(spec)

@@ -10,6 +10,7 @@ import numpy as np
 
 from trilith.model.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.freshness import FreshnessMetrics
 from trilith.worker.metrics.groups import GroupedSums, encode
 from trilith.worker.metrics.number_sums import NumberSums
@@ -40,6 +41,7 @@ class ProgressiveMetrics:
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
     `served` counts the examples that were scored by the prediction that was served for them.
+    `earnings` has the clicks and shown items of a closed loop.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -59,6 +61,7 @@ class ProgressiveMetrics:
         self._popularity = Popularity() if is_compared else None
         self._freshness = self._new_freshness()
         self.retrieval = self._new_retrieval()
+        self.earnings = None if self.spec.loop is None else Earnings(self.spec.loop)
 
     @property
     def is_empty(self) -> bool:
@@ -248,8 +251,11 @@ class ProgressiveMetrics:
         return PlainOrder(*found[at], latest=both)
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
-        """Reset the metrics, but keep the popularity baseline's click counts from the saved `state`."""
+        """Reset the metrics, but keep the parts of the saved `state` that carried_state() lists."""
         self.clear()
+        if self.earnings is not None:
+            with suppress(TypeError, ValueError):
+                self.earnings.begin_after(state)
         if self._popularity is not None and state.get("popularity") is not None:
             # If the counts are unreadable, start without them.
             with suppress(MetricsError, KeyError, TypeError, ValueError):
@@ -315,6 +321,8 @@ class ProgressiveMetrics:
             self._freshness.merge(other._freshness)
         if self.retrieval is not None and other.retrieval is not None:
             self.retrieval.merge(other.retrieval)
+        if self.earnings is not None and other.earnings is not None:
+            self.earnings.merge(other.earnings)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the spec and the state as numbers, strings and bytes. Closed windows have no histograms."""
@@ -329,6 +337,7 @@ class ProgressiveMetrics:
             **({} if self._popularity is None else {"popularity": self._popularity.to_dict()}),
             "freshness": None if self._freshness is None else self._freshness.to_dict(),
             **({} if self.retrieval is None else {"retrieval": self.retrieval.to_dict()}),
+            **({} if self.earnings is None else self.earnings.to_dict()),
             **({"served": self.served} if self.served else {}),
             **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
         }
@@ -418,11 +427,16 @@ class ProgressiveMetrics:
                 resets.append(f"top-k metrics ({difference})")
             else:
                 self.retrieval.load(state["retrieval"], windows=not changed("window_s"))
+        if self.earnings is not None and "earnings" in state:
+            if state["earnings"]["label"] != self.earnings.spec.label:
+                resets.append("clicks per request (the label changed)")
+            else:
+                self.earnings.load(state)
         return resets
 
 
-def popularity_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Extract the popularity baseline's click counts from a saved metrics state."""
-    found = {"popularity": state["popularity"]} if "popularity" in state else {}
-    others = {name: popularity_state(each) for name, each in state.get("others", {}).items()}
+def carried_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Extract the popularity baseline's click counts and a loop's latest request IDs from a saved metrics state."""
+    found = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
+    others = {name: carried_state(each) for name, each in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

@@ -2,10 +2,27 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
+
+
+class LoopSpec(NamedTuple):
+    """The settings for measuring what a closed loop earns (worker.metrics.earnings).
+
+    label: The joined label that counts as clicks.
+    pending_s: How long after an example a follow-up example may add a click, in event time.
+    adds_late: Whether follow-up examples count. They do not if they may replace an earlier value.
+    names_items: Whether impressions identify items, and not just their index in the request.
+    logs_all: Whether the server logs all candidates of a request that asks for no slate.
+    """
+
+    label: str
+    pending_s: float = 0.0
+    adds_late: bool = True
+    names_items: bool = True
+    logs_all: bool = False
 
 
 @section
@@ -32,6 +49,8 @@ class MetricsSpec:
     top_k: int | None = None
     # Whether the model predicts labels. A recommender does not, so it has only top-k metrics.
     has_labels: bool = True
+    # Set if the job reads the examples of its own joiner.
+    loop: LoopSpec | None = None
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -109,7 +128,7 @@ class MetricsSpec:
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),
-            *(("top_k", None), ("has_labels", True)),
+            *(("top_k", None), ("has_labels", True), ("loop", None)),
         ):
             if found[name] == default:
                 del found[name]
@@ -119,7 +138,8 @@ class MetricsSpec:
     def from_dict(cls, found: Mapping[str, Any]) -> Self:
         """Create the settings from to_dict() output. Raises TypeError, KeyError or MetricsError if invalid."""
         heads = tuple((str(name), bool(numbers)) for name, numbers in found.get("heads", ()))
-        return cls(**{**found, "group_by": tuple(found["group_by"]), "heads": heads})
+        loop = LoopSpec(*found["loop"]) if "loop" in found else None
+        return cls(**{**found, "group_by": tuple(found["group_by"]), "heads": heads, "loop": loop})
 
     @property
     def columns(self) -> tuple[str, ...]:

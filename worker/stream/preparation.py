@@ -108,6 +108,7 @@ class Prepared:
     seen: The examples that update count and sequence features, until worker.enrichment fills in the features.
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
     arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
+    raw: In a closed loop, the records as they were read, before any were rejected or sampled.
     """
 
     records: MicroBatch
@@ -120,6 +121,7 @@ class Prepared:
     seen: CountedExamples | None = None
     updates: CatalogUpdates | None = None
     arrivals: Arrivals | None = None
+    raw: MicroBatch | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
@@ -147,7 +149,7 @@ class Prepared:
         left = np.flatnonzero(np.isin(self.records.places, good.places))
         batch = select(self.batch, left)
         kept = Prepared(good, batch, self.retimed, repeated=self.repeated, updates=self.updates)
-        return replace(kept, arrivals=self.arrivals), left
+        return replace(kept, arrivals=self.arrivals, raw=self.raw), left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
         """Split the batch into views of n records. Requires one example per record and no corrected times."""
@@ -164,6 +166,8 @@ def prepare(
     size_at: Callable[[int], int] | None = None,
     unique: UniqueEvents | None = None,
     delay: LabelDelay | None = None,
+    *,
+    keeps_raw: bool = False,
 ) -> Iterator[Prepared]:
     """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
 
@@ -172,7 +176,12 @@ def prepare(
         makes small batches much cheaper.
     delay: Set if the stream comes from worker.stream.delayed.
     """
-    for prepared in _whole(stream, examples, clock, size_at, unique, delay):
+    for raw, prepared in _whole(stream, examples, clock, size_at, unique, delay):
+        if keeps_raw:
+            own = prepared.records
+            if (raw.begin, raw.end) != (own.begin, own.end):
+                raw = raw.split_at(own.begin)[1].split_at(own.end)[0]
+            prepared = replace(prepared, raw=raw)
         if examples.sampling is not None:
             records, batch, rows = sampled(prepared.records, prepared.batch, examples.sampling)
             seen = prepared.seen
@@ -189,19 +198,20 @@ def _whole(
     size_at: Callable[[int], int] | None,
     unique: UniqueEvents | None,
     delay: LabelDelay | None,
-) -> Iterator[Prepared]:
-    """Convert micro-batches of raw records to training batches, without negative sampling."""
+) -> Iterator[tuple[MicroBatch, Prepared]]:
+    """Yield training batches without negative sampling, each with the micro-batch that contains it."""
     for raw in stream:
         if delay is not None:
-            yield _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
+            yield raw, _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
         elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
-            yield _prepared(raw, examples, clock, unique)
+            yield raw, _prepared(raw, examples, clock, unique)
         elif (raw.event_ts_us < 0).any():
             # Replacement times depend on the batch, so split first.
             for _, part in raw.split_every(batch_size):
-                yield _prepared(part, examples, clock, unique)
+                yield part, _prepared(part, examples, clock, unique)
         else:
-            yield from _prepared(raw, examples, clock, unique).split_every(batch_size)
+            for one in _prepared(raw, examples, clock, unique).split_every(batch_size):
+                yield raw, one
 
 
 def _prepared(

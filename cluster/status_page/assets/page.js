@@ -32,6 +32,19 @@
      worst: samples that share a point show their maximum instead of their mean. */
   const CARDS = [
     {
+      title: "Clicks per request", kind: "number", from_zero: true, lines: [["clicks_per_request", "clicks per request", 2]],
+      note: ({metrics}) => `recently; ${shown(metrics.loop_clicks_per_request, "number")} over all ${plural(metrics.loop_requests, "request")}`,
+    },
+    {
+      title: "Top item's share of the first position", kind: "percent", from_zero: true, lines: [["top_item_share", "share", 1]],
+      note: ({metrics}) => `recently, with ${metrics.loop_recent_effective_items?.toFixed(1) ?? "–"} effective items; ${shown(metrics.loop_top_item_share, "percent")} overall`,
+    },
+    {
+      title: "Lift over random slates", kind: "percent", levels: [{y: 0}],
+      lines: [["lift", "lift", 0], ["lift_low", "at least", 3], ["lift_high", "at most", 3]],
+      note: (job, latest) => `95 % interval ${shown(latest("lift_low"), "percent")} to ${shown(latest("lift_high"), "percent")}; all requests`,
+    },
+    {
       title: "Staleness", kind: "seconds", from_zero: true, worst: true, lines: [["staleness_s", "staleness", 0]],
       note: () => "from reading an example to serving its update",
     },
@@ -162,7 +175,10 @@
   const showHealth = (job) => {
     const worst = job.problems.length ? job.problems[0].level : "good";
     const idle = ["finished", "stopped"].includes(job.state);
-    const doing = {training: "All is well", finished: "The stream has ended, and all is well"}[job.state];
+    /* Only a measured lift shows that a closed loop works. */
+    const {loop_requests: requests, loop_lift_low: gain} = job.metrics;
+    const unproven = requests > 0 && !(gain > 0);
+    const doing = {training: unproven ? "No problems found" : "All is well", finished: "The stream has ended, and all is well"}[job.state];
     const causes = job.problems.filter((one) => !one.cause);
     const text = causes.length === 0 ? doing ?? `The job is ${job.state}`
       : causes.length === 1 ? causes[0].text : `${causes.length} problems need attention`;
@@ -174,6 +190,9 @@
     if (stale) parts.push(`updates are served within ${seconds(stale)}`);
     const sentence = parts.join("; ");
     const well = worst === "good" && sentence ? [`${sentence[0].toUpperCase()}${sentence.slice(1)}.`] : [];
+    if (unproven && worst === "good") {
+      well.push(gain === undefined ? "Set serve.random_share to measure the lift over random slates." : "The lift over random slates shows no gain yet.");
+    }
     const underWay = job.operations.map((one) => {
       const since = seconds(Math.max(1, Math.round((job.now_us - one.since_us) / 1e6)));
       return `In progress for ${since}: ${one.name}${one.waits_for ? `, waiting for ${one.waits_for}` : ""}.`;

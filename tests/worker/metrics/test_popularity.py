@@ -11,7 +11,7 @@ import pytest
 from trilith.cluster.verdict import verdict_on
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.popularity import _CAPACITY, Popularity
-from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, popularity_state
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, carried_state
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.summary import PlainOrder
@@ -126,7 +126,7 @@ def test_a_worker_that_counts_from_nothing_knows_what_was_clicked() -> None:
     whole, first, second = (ProgressiveMetrics(SPEC) for _ in range(3))
     count(whole, shown)
     count(first, shown[:80])
-    second.begin_after(popularity_state(first.to_dict()))
+    second.begin_after(carried_state(first.to_dict()))
     assert second.totals().examples == 0
     count(second, shown[80:])
     first.merge(second)

@@ -24,6 +24,7 @@ from tests.e2e.processes import start
 from tests.faults.closed_loop import joined, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
+from trilith.cluster.coordinator.stream_state import metrics_of, state_in
 from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -158,6 +159,9 @@ def test_every_impression_is_learned_once(
     assert sorted(manifest.positions) == sorted(plan.source.partitions())
     assert [position > 0 for position in manifest.positions.values()] == [True, True]
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
+    earned = metrics_of(state_in(manifest), plan.train.metrics).earnings.total()
+    clicks = sum(one["click"] for one in records(file, "examples"))
+    assert (earned.requests, earned.clicks) == (len(shown), clicks)
     [own] = drawn
     assert own.tls is not None
     assert isinstance(own.tls.key, bytes)

@@ -1,0 +1,140 @@
+"""Describe what a closed loop earns, and detect a loop that has collapsed or is no better than random."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.base import formatting
+from trilith.worker.metrics.traffic import DEPTHS, EXPLORED, POSITIONS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.worker.metrics.earnings import Earnings
+    from trilith.worker.metrics.traffic import Lift, Traffic
+
+_LEAST_REQUESTS, _LEAST_CLICKS = 500, 50
+# In a smaller catalog, one item is often the best for everybody.
+_LEAST_ITEMS = 5
+# Without exploration, a loop has collapsed onto a tenth of its catalog, within these effective numbers of items.
+_FEWEST, _FEW = 1.25, 3.0
+# An exploring loop has evidence for its favorite, so it has collapsed only if the top item has this share.
+_ALWAYS = 0.98
+# Positions seem unshown if they have this share of the impressions but at most this share of the clicks.
+_MOST, _STRAY = 0.6, 0.01
+# An interval that allows a larger lift needs more traffic, and is no reason to warn.
+_SMALL_LIFT = 0.25
+_UNSHOWN = (
+    "candidates that were never shown are logged as impressions and trained on as negatives; send "
+    "`places` with each request, or set serve.impressions.top to the number of items that you show"
+)
+_GREEDY = (
+    "requests do not explore (no propensity is below 1), so other items get no chance; set "
+    "`bandit: {item: ...}`, and send `places` with each request"
+)
+_BLIND = (
+    "the features do not tell which item suits a request; add context features and `bandit: {item: ...}`, "
+    "and check that feedback names the clicked item"
+)
+_NO_CLICKS = (
+    "no clicks are joined; check that feedback has the request ID, the item and the label's action"
+)
+
+
+class LoopProblem(NamedTuple):
+    """A problem of a closed loop, and its likely cause with the remedy."""
+
+    text: str
+    cause: str
+
+    def __str__(self) -> str:
+        return f"{self.text}; likely cause: {self.cause}"
+
+
+def loop_problem(earnings: Earnings | None) -> LoopProblem | None:
+    """Return the symptoms of an unhealthy closed loop with their likely cause, or None."""
+    if earnings is None:
+        return None
+    recent, lift, found = earnings.recent(), current_lift(earnings), []
+    explores, items = recent.sums[0, EXPLORED].any(), round(earnings.catalog.estimate())
+    if (lift is None or lift.low <= 0) and _has_collapsed(recent, items, explores=bool(explores)):
+        found.append(
+            f"The loop has collapsed: one of {items:,} items came first in "
+            f"{recent.top_item_share:.0%} of the last {recent.ranked:,} requests"
+        )
+    if lift is not None and lift.low <= 0 and lift.high < _SMALL_LIFT:
+        found.append(f"The loop shows no gain over random slates: the lift is {_interval(*lift)}")
+    clicked = earnings.recent(clicks=2 * _LEAST_CLICKS)
+    # It takes less evidence to explain a symptom than to raise a warning.
+    if earnings.spec.logs_all and (text := _unshown(clicked, 10 if found else _LEAST_CLICKS)):
+        return LoopProblem(". ".join([*found, text]), _UNSHOWN)
+    cause = _NO_CLICKS if not clicked.clicks else _BLIND if explores else _GREEDY
+    if recent.clicks and recent.ranked == recent.requests:
+        cause += ". If one item really is the best, serve.random_share will show a lift"
+    return LoopProblem(". ".join(found), cause) if found else None
+
+
+def current_lift(earnings: Earnings) -> Lift | None:
+    """Return the lift over all traffic, or that of recent traffic if their intervals do not overlap."""
+    total, recent = earnings.total().lift, earnings.recent(complete=True).lift
+    has_changed = total and recent and (recent.high < total.low or recent.low > total.high)
+    return recent if has_changed else total
+
+
+def _has_collapsed(recent: Traffic, items: int, *, explores: bool) -> bool:
+    share, effective = recent.top_item_share, recent.effective_items
+    if not share or not effective or recent.ranked < _LEAST_REQUESTS or items < _LEAST_ITEMS:
+        return False
+    return share >= _ALWAYS if explores else effective <= min(_FEW, max(_FEWEST, items / 10))
+
+
+def _unshown(recent: Traffic, least_clicks: int) -> str | None:
+    logged, clicks = recent.sums[:, POSITIONS].cumsum(axis=1)
+    last = int((clicks >= (1 - _STRAY) * clicks[-1]).argmax())
+    if clicks[-1] < least_clicks or logged[last] >= (1 - _MOST) * logged[-1]:
+        return None
+    top = f"{DEPTHS[last]} positions" if last else "position"
+    return (
+        f"Most logged candidates seem never to be shown: {clicks[last]:,.0f} of {clicks[-1]:,.0f} clicks "
+        f"are in the first {top}, but only {logged[last] / logged[-1]:.0%} of the impressions"
+    )
+
+
+def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
+    """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
+    found = []
+    for name, style in (
+        ("clicks_per_request", "#.3g"),
+        ("top_item_share", ".0%"),
+        ("effective_items", ",.1f"),
+    ):
+        if f"loop_{name}" in metrics:
+            recent, total = (
+                formatting.UNKNOWN if value is None else format(value, style)
+                for value in (metrics[f"loop_recent_{name}"], metrics[f"loop_{name}"])
+            )
+            found.append((name.replace("_", " "), recent, f"recently; {total} overall"))
+    if (lift := metrics.get("loop_lift")) is not None:
+        low, high = metrics["loop_lift_low"], metrics["loop_lift_high"]
+        note = f"overall; 95% interval {low:+.0%} to {high:+.0%}"
+        found.append(("lift over random", f"{lift:+.0%}", note))
+    elif "loop_lift" in metrics:
+        found.append(("lift over random", formatting.UNKNOWN, "needs more random traffic"))
+    return found
+
+
+def judge_loop(earnings: Earnings) -> tuple[bool | None, str]:
+    """Return whether a loop is good, and why. Only a measured lift makes it good."""
+    recent, lift = earnings.recent(complete=True), current_lift(earnings)
+    text = f"The loop earns {recent.clicks_per_request or 0:#.3g} clicks per request."
+    if (problem := loop_problem(earnings)) is not None:
+        return False, f"{text} {problem}."
+    if lift is None:
+        fix = "more random traffic" if recent.ranked < recent.requests else "serve.random_share"
+        return None, f"{text} Measuring its lift over random slates needs {fix}."
+    text += f" Its lift over random slates is {_interval(*lift)}"
+    return (True, f"{text}.") if lift.low > 0 else (None, f"{text}, which shows no gain yet.")
+
+
+def _interval(value: float, low: float, high: float) -> str:
+    return f"{value:+.0%} (95% interval {low:+.0%} to {high:+.0%})"

@@ -1,0 +1,217 @@
+"""Measure what a closed loop earns over time, from the records that its joiner writes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ingest.arrow import arrow_array, concatenated, where
+from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.joiner.records import AFTER_ALL, event_times
+from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
+from trilith.ingest.stream.events import only_counted
+from trilith.model.arrow import dictionary
+from trilith.model.fids import column_fids
+from trilith.model.numbers import numbers_of
+from trilith.model.values import identifiers
+from trilith.worker.metrics import traffic
+from trilith.worker.metrics.distinct import DistinctCount
+from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combined
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.worker.metrics.spec import LoopSpec
+
+# Columns that serving.server.impressions logs. Only requests that got a slate have `greedy`.
+_LOGGED = ("position", "propensity", "greedy", "served_randomly")
+# Recent traffic has at least this many requests and seconds.
+_RECENT_REQUESTS, _RECENT_S = 1_000, 10
+# The whole time range has at least this many periods, and each period counts this many items.
+_LEAST_PERIODS, _MOST_ITEMS = 24, 128
+# The impressions of a request may span two updates or a restart, so the latest request IDs are remembered.
+_REMEMBERED, _SAVED = 4_096, 32
+
+
+def columns_of(spec: LoopSpec | None) -> tuple[str, ...]:
+    """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
+    return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *_LOGGED)
+
+
+class Earnings:
+    """A closed loop's traffic by period of impression time. Not thread-safe.
+
+    The newest periods last a second, and older ones are merged, so about a hundred periods cover years.
+    `catalog` counts the items that were logged at any position.
+    """
+
+    def __init__(self, spec: LoopSpec) -> None:
+        self.spec = spec
+        self.catalog = DistinctCount()
+        self._periods: dict[int, Traffic] = {}  # by first second, ascending
+        self._seen = self._saved = np.zeros(0, np.uint64)
+
+    def update(self, batches: Sequence[pa.RecordBatch]) -> None:
+        """Count records of the examples stream, including any that are not trained on."""
+        records = concatenated(batches)
+        if (is_counter := only_counted(records)) is not None:
+            records = where(records, ~is_counter)
+        hashes, has_request = hashes_of(records, REQUEST)
+        shown_us, is_timed = event_times(records, AFTER_ALL - 1)
+        if not (is_usable := has_request & is_timed).any():
+            return
+        if not is_usable.all():
+            records = where(records, is_usable)
+        keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]  # each half also chooses a partition
+        seconds, period = dictionary(arrow_array(shown_us[is_usable] // 1_000_000))
+        starts, merged = np.unique(self._starts(seconds.to_numpy().tolist()), return_inverse=True)
+        self._add(zip(starts.tolist(), self._counted(records, keys, merged[period]), strict=True))
+
+    def _counted(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
+        """Return the traffic of each period. `keys` and `period` give each record's request and period."""
+        position, propensity, greedy, randomly = (_numbers(records, name) for name in _LOGGED)
+        is_impression = _numbers(records, CORRECTS) != 1
+        clicks = _numbers(records, self.spec.label)
+        clicks = np.where(np.isfinite(clicks) & (is_impression | self.spec.adds_late), clicks, 0)
+        is_first = self._firsts(keys, position, is_impression)
+        is_ranked = is_first & (randomly != 1)
+        arm = np.where((randomly == 0) | (randomly == 1), randomly, traffic.UNASSIGNED).astype(int)
+        group = (keys % np.uint64(GROUPS)).astype(int)
+        depth = np.searchsorted(traffic.DEPTHS, position, side="right")
+        is_listed = np.isnan(greedy) & (position >= 0)
+        sums = np.zeros((period.max() + 1, *SHAPE))
+        for (part, kind, column), weights in (
+            ((0, traffic.POLICY, arm * GROUPS + group), is_first),
+            ((1, traffic.POLICY, arm * GROUPS + group), clicks),
+            ((0, traffic.EXPLORED, group), is_ranked & (propensity < 1)),
+            ((0, traffic.POSITIONS, depth), is_listed & is_impression),
+            ((1, traffic.POSITIONS, depth), is_listed & (clicks != 0)),
+        ):
+            rows = np.flatnonzero(weights)
+            cells = period[rows] * sums[0].size + (part * SHAPE[1] + kind) * GROUPS + column[rows]
+            sums += np.bincount(cells, weights[rows], sums.size).reshape(sums.shape)
+        if not self.spec.names_items or ITEM not in records.schema.names:
+            return [Traffic(one) for one in sums]
+        items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
+        self.catalog.add(items)
+        is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
+        items, period = items[is_ranked], period[is_ranked]
+        firsts = [items[period == number] for number in range(len(sums))]
+        return [
+            combined([Traffic(one, own, np.ones(len(own)))], _MOST_ITEMS)
+            for one, own in zip(sums, firsts, strict=True)
+        ]
+
+    def _firsts(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
+        """Mark the top impression of each new request. Clients may number positions in any way, or not at all."""
+        rows = np.flatnonzero(is_impression)
+        # Most impressions directly follow a higher one of their request, and need no sorting.
+        is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
+        rows = np.append(rows[:1], rows[1:][~is_lower])
+        rows = rows[np.argsort(position[rows], kind="stable")]
+        rows = np.sort(rows[np.unique(keys[rows], return_index=True)[1]])
+        rows = rows[~np.isin(keys[rows], self._seen, assume_unique=True)]
+        self._seen = np.append(self._seen, keys[rows])[-_REMEMBERED:]
+        self._saved = self._seen[-_SAVED:]
+        return np.bincount(rows, minlength=len(keys)) > 0
+
+    def _starts(self, seconds: list[int]) -> list[int]:
+        """Return the start of each second's period, an aligned power of two of at most half its age."""
+        known = [*seconds, *self._periods]
+        latest = max(known, default=0)
+        longest = (latest - min(known, default=0)) // _LEAST_PERIODS
+        starts = times = np.array(seconds, np.int64)
+        for bits in range(1, longest.bit_length()):
+            aligned = times >> bits << bits
+            starts = np.where(aligned + (3 << bits) <= latest, aligned, starts)
+        return list(starts.tolist())
+
+    def _add(self, periods: Iterable[tuple[int, Traffic]]) -> None:
+        every, parts = [*self._periods.items(), *periods], defaultdict(list)
+        for start, (_, one) in zip(self._starts([at for at, _ in every]), every, strict=True):
+            parts[start].append(one)
+        self._periods = {
+            start: some[0] if len(some) == 1 else combined(some, _MOST_ITEMS)
+            for start, some in sorted(parts.items())
+        }
+
+    def total(self) -> Traffic:
+        return combined(self._periods.values())
+
+    def periods(self, *, complete: bool = False) -> list[tuple[int, Traffic]]:
+        """Return each period's first Unix second and its traffic, oldest first.
+
+        complete: Leave out the periods that may still get clicks, unless they have most of the requests.
+            Otherwise, a young loop would be judged by its cold start.
+        """
+        found = list(self._periods.items())
+        if not complete or not self.spec.pending_s:
+            return found
+        ended = sum(start <= found[-1][0] - self.spec.pending_s for start, _ in found[1:])
+        requests = [one.requests for _, one in found]
+        return found[:ended] if sum(requests[:ended]) > sum(requests[ended:]) else found
+
+    def recent(self, *, complete: bool = False, clicks: float = -np.inf) -> Traffic:
+        """Return the traffic of the latest periods, going back until it has this many clicks."""
+        periods, requests, found = self.periods(complete=complete), 0, []
+        for start, one in reversed(periods):
+            if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
+                break
+            found.append(one)
+            requests, clicks = requests + one.requests, clicks - one.clicks
+        return combined(found)
+
+    def metrics(self) -> dict[str, float | None]:
+        """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
+        total, items = self.total(), float(round(self.catalog.estimate()))
+        found: dict[str, float | None] = {}
+        for prefix, clicked, shown in (
+            ("loop", total, total),
+            ("loop_recent", self.recent(complete=True), self.recent()),
+        ):
+            found[f"{prefix}_clicks_per_request"] = clicked.clicks_per_request
+            found[f"{prefix}_top_item_share"] = shown.top_item_share
+            found[f"{prefix}_effective_items"] = shown.effective_items and min(
+                shown.effective_items, items
+            )
+            if total.ranked < total.requests:
+                names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
+                found.update(zip(names, clicked.lift or (None,) * 3, strict=True))
+        return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
+
+    def merge(self, other: Earnings) -> None:
+        self._add(other._periods.items())
+        self.catalog = self.catalog.union(other.catalog)
+        self._seen = self._saved = np.append(self._saved, other._saved)[-_REMEMBERED:]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
+        periods = {str(at): [part.tobytes() for part in one] for at, one in self._periods.items()}
+        own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
+        return {"earnings": own, "latest_requests": self._saved.tobytes()}
+
+    def begin_after(self, state: Mapping[str, Any]) -> None:
+        """Remember the latest requests of a saved state, so that they are not counted again."""
+        self._seen = np.frombuffer(state.get("latest_requests", b""), np.uint64)
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
+        self.begin_after(state)
+        self._saved, self.catalog = self._seen, DistinctCount(state["earnings"]["catalog"])
+        for start, (sums, items, firsts) in state["earnings"]["periods"].items():
+            ids = np.frombuffer(items, np.uint64)
+            self._periods[int(start)] = Traffic(
+                np.frombuffer(sums).reshape(SHAPE), ids, np.frombuffer(firsts).reshape(ids.shape)
+            )
+        self._periods = dict(sorted(self._periods.items()))
+
+
+def _numbers(records: pa.RecordBatch, name: str) -> F64:
+    if name not in records.schema.names:
+        return np.full(records.num_rows, np.nan)
+    return numbers_of(records[name]).values
