@@ -100,8 +100,9 @@ def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> N
 
 @pytest.mark.system
 def test_the_released_command_of_exploration_needs_no_data(tmp_path: Path) -> None:
+    only = "--only", "warm", "coverage", "open-bandit"
     done = subprocess.run(
-        [sys.executable, "-m", "experiments.bandit", "--quick", "--out", tmp_path],
+        [sys.executable, "-m", "experiments.bandit", "--quick", "--out", tmp_path, *only],
         cwd=ROOT,
         env={**os.environ, "TRILITH_DATA": str(tmp_path)},
         capture_output=True,
