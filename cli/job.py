@@ -116,7 +116,11 @@ def schema() -> None:
     """
     from trilith.job import job_schema
 
-    typer.echo(json.dumps(job_schema(), indent=2))
+    found = job_schema()
+    # A job with `bandit` needs no model.
+    required = [name for name in found["required"] if name != "model"]
+    either = {"if": {"required": ["bandit"]}, "else": {"required": ["model"]}}
+    typer.echo(json.dumps(found | {"required": required} | either, indent=2))
 
 
 def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:

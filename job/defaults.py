@@ -49,6 +49,8 @@ _HEADS_EXAMPLES = 32
 _COUNTED_EXAMPLES = 512
 # Larger batches of a recommender are faster, but train its ranker on fewer requests.
 _RECOMMENDER_EVENTS = 256
+# A bandit's prior variances take one step per batch.
+_BANDIT_EXAMPLES = 256
 # For multi-label models: the learning rate summed over all features, and its bounds per feature.
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 
@@ -80,6 +82,8 @@ class Defaults:
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return -self._shift
+        if self._model.adds_evidence:
+            return 0.0  # a moving offset would invalidate the evidence of earlier examples
         given = self.job.settings.train.initial_bias
         if given is None and self.learned is not None and self.loss.variable == BASE_RATE:
             return None if BASE_RATE in self.learned.description.dense else 0.0
@@ -178,6 +182,8 @@ class Defaults:
             return train.batch_size
         if isinstance(self._model, RecommenderModel):
             return _RECOMMENDER_EVENTS
+        if self._model.adds_evidence:
+            return _BANDIT_EXAMPLES
         if self.loss.heads:
             return _HEADS_EXAMPLES
         if self._model.has_layers and self.job.settings.statistics is not None:
@@ -189,7 +195,7 @@ class Defaults:
         return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
 
     def _by_model(self) -> Optimizer:
-        if not self._model.predicts:
+        if not self._model.predicts or self._model.adds_evidence:
             return Sgd(learning_rate=1.0)
         return Kalman() if self._updates_per_example else AdaGrad()
 

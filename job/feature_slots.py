@@ -6,7 +6,7 @@ The order in the job file applies only if the store is new or does not record fe
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, islice
 from typing import TYPE_CHECKING
 
 from trilith.job.features import FidFeatureSection
@@ -42,7 +42,10 @@ def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -
             else 0
             for place, section in enumerate(sections)
         )
-        return FeatureSlots(tuple(range(len(sections))), by_place)
+        listed = [slot for slot, one in zip(by_place, sections, strict=True) if not one.is_added]
+        unused = (slot for slot in count(len(listed) + 1) if slot not in listed)
+        added = islice(unused, len(sections) - len(listed))
+        return FeatureSlots(tuple(range(len(sections))), (*listed, *added))
     places = {section.name: place for place, section in enumerate(sections)}
     known = {one.name: one for one in stored}
     order = [places[one.name] for one in stored if one.name in places]

@@ -3,7 +3,7 @@
 from dataclasses import fields
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_type_hints
 
 from pydantic import Discriminator, create_model
 
@@ -59,6 +59,9 @@ class Admission:
 
 class FeatureSection(PydanticSection):
     """Keys shared by all features. Each kind adds the settings of its class in trilith.model.features."""
+
+    # Whether another setting adds the feature, so that the job file does not list it.
+    is_added: ClassVar[bool] = False
 
     name: Name = key("Feature name, which identifies it in checkpoints.", "country")
 

@@ -106,11 +106,18 @@ def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
 
 def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
     document = _with_ranges_expanded(document)
+    root = document.root
+    if root.get("bandit") is not None:
+        root = {"model": {"kind": "logistic"}, **root}
     try:
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
-        settings = JobSettings.model_validate_json(json.dumps(document.root), strict=True)
+        settings = JobSettings.model_validate_json(json.dumps(root), strict=True)
     except ValidationError as error:
         raise JobFileError(problems_of(document, error, job_schema())) from error
+    if settings.bandit is not None:
+        from trilith.job.resolve_bandit import with_bandit
+
+        settings = with_bandit(settings, settings.bandit, document)
     return LoadedJob(settings, document, environment)
 
 

@@ -96,6 +96,7 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
         batch_size=Defaults(job).batch_size,
         padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
         predicts=job.settings.model.predicts,
+        compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,
         grain=train.grain or "batch",
         passes=train.passes if stages is None else stages.passes,
         metrics=metrics,

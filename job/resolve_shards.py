@@ -214,7 +214,7 @@ def _table_spec(
     with errors.located_at(*path):
         return TableSpec(
             name=name,
-            width=model.row_width,
+            width=job.settings.model.table_widths().get(name, model.row_width),
             rule=optimizer,
             initializer=initializer,
             slots=slots,

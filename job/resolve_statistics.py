@@ -96,8 +96,9 @@ def with_statistics(
     if section.of is not None:
         counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
     else:
-        # Features that are fixed at inference time, such as the position, are neither items nor users.
-        known = {name: one for name, one in known.items() if name not in features.held}
+        # A bandit's crosses, and fixed features such as the position, are neither items nor users.
+        skipped = {*features.held, *(one.name for one in job.settings.features if one.is_added)}
+        known = {name: one for name, one in known.items() if name not in skipped}
         stored = None if learned is None else stored_roles(learned, known)
         roles = stored or roles_of(job, features, list(known.values()), slate, first_records)
         counted, inputs = _listed(roles.items, labels, windows_s, has_slates=False)

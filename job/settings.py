@@ -24,6 +24,7 @@ from trilith.job.parameters import (
 from trilith.job.section import PydanticSection
 from trilith.job.sources import SourceSection, StagesSection
 from trilith.job.train_section import TrainSection
+from trilith.model.bandit.options import BanditSection
 from trilith.model.explode import ExplodeSpec
 from trilith.model.features.statistics import StatisticsSection
 from trilith.model.sample_weights import WeightSpec
@@ -124,7 +125,16 @@ class JobSettings(PydanticSection):
         max_length=200,
         default=None,
     )
-    model: ModelSection = key("Model architecture and its settings.", {"kind": "deepfm", "dim": 16})
+    model: ModelSection = key(
+        "Model architecture and its settings. A job with `bandit` leaves it out.",
+        {"kind": "deepfm", "dim": 16},
+    )
+    bandit: BanditSection | None = key(
+        "Makes the model a contextual bandit, for a job that trains on its own choices. If null, `model` "
+        "is used.",
+        {"item": "item_id"},
+        default=None,
+    )
     base: BaseSection | None = key(
         "Frozen base model on top of which this job trains a correction. If null, there is none.",
         {"job": "weekly.yaml"},

@@ -97,7 +97,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         learns_once=train.unique is not None,
         enrichers=plan.examples.features.enrichers,
         logs=retrieval_logs(plan.examples.features),
-        compensates=train.predicts,
+        compensates=train.compensates,
         batch_size=train.batch_size,
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,

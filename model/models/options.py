@@ -10,7 +10,7 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.models.derived import DerivedLayers, DerivedModel
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from pathlib import Path
     from typing import Self
 
@@ -53,6 +53,7 @@ class ModelOptions:
     has_heads, pools: It supports several labels; it supports attention pooling and vector projections.
     needs_ids, is_linear: It needs a categorical feature; each ID has only one weight, initially zero.
     predicts: False for test models.
+    adds_evidence: Its pushes are changes to sums, which shards must add unchanged.
     """
 
     __slots__ = ()
@@ -64,6 +65,7 @@ class ModelOptions:
     is_linear: ClassVar[bool] = False
     predicts: ClassVar[bool] = True
     pools: ClassVar[bool] = False
+    adds_evidence: ClassVar[bool] = False
 
     if TYPE_CHECKING:
 
@@ -110,6 +112,10 @@ class ModelOptions:
         """Return a copy of the options with the job's seed and the directory of user-defined model code."""
         del folder, seed
         return self
+
+    def table_widths(self) -> Mapping[str, int]:
+        """Return the widths of the tables whose rows differ from the model's `row_width`."""
+        return {}
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that the trained weights depend on, for the model's fingerprint."""

@@ -200,7 +200,7 @@ class Factoriser:
                 own = own if column.offsets is None else np.repeat(own, column.lengths)
                 inverse[name] = np.where(own, places, len(lookup.fids))
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
-            zeros = np.zeros((1, self._lead + self.dim), np.float32)
+            zeros = np.zeros((1, inputs.rows[table].shape[1]), np.float32)
             rows[table] = np.concatenate([inputs.rows[table], zeros])
         return replace(inputs, lookups=lookups, rows=rows)
 

@@ -25,6 +25,7 @@ from trilith.api.model_keys import (
     is_recommender,
     job_of,
     keys_of,
+    kind_of,
     with_tables_as_source,
 )
 from trilith.api.progress_line import progress_line
@@ -74,7 +75,8 @@ class Model:
     [1.0, 0.0]
 
     kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender
-        takes the columns `user` and `item` and no label, and its `features` are the item's attributes.
+        takes the columns `user` and `item` and no label, and its `features` are the item's attributes. The
+        default is "fm". With `bandit={"item": FEATURE}`, leave the kind out, and see choose().
     label: The column to predict, or the `label` section. A list of these gives a multi-task model.
     time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
     features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
@@ -91,7 +93,7 @@ class Model:
 
     def __init__(
         self,
-        kind: str | Mapping[str, Any] = "fm",
+        kind: str | Mapping[str, Any] | None = None,
         *,
         label: str | Mapping[str, Any] | Sequence[Any] | None = None,
         time: str | Mapping[str, Any] | None = None,
@@ -169,7 +171,7 @@ class Model:
 
         >>> import trilith
         >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
-        >>> model = trilith.Model(label="click", serve={"uncertainty": True}).fit(clicks)
+        >>> model = trilith.Model(label="click", bandit={"item": "item"}).fit(clicks)
         >>> model.choose({}, {"item": ["chair", "lamp"]}, request_id="r1").candidates.tolist()
         [1]
 
@@ -308,6 +310,8 @@ class Model:
     def embeddings(self, feature: str) -> pa.Table:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._engine("embeddings")
+        if self._keys.get("bandit"):
+            raise SpecError("a bandit has no embeddings; use predict or choose")
         known = {one.name: one for one in engine.plan.examples.features.with_fids}
         if feature not in known:
             raise SpecError(
@@ -349,11 +353,11 @@ class Model:
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
         shown = {key: found[key] for key in found if key not in _OF_A_RUN | _OF_WORKERS}
-        subtitle = f"{self._keys['model']['kind']}, trained on {found['examples']:,} examples"
+        subtitle = f"{kind_of(self._keys)}, trained on {found['examples']:,} examples"
         return render_page(run_page(run, shown, subtitle=subtitle))
 
     def __repr__(self) -> str:
-        kind, fitted = self._keys["model"]["kind"], self._fitted
+        kind, fitted = kind_of(self._keys), self._fitted
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
         ledger = fitted.flushed().ledger

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
 DEFAULT_LABEL = "label"
-# The event time of a recommender without `time`.
+# The event time of a recommender, or of a bandit with stored attributes, without `time`.
 _IN_ORDER = {"records_per_s": 1}
 
 
@@ -77,6 +77,8 @@ def job_of(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
 def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
     """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
     kind, label, time, features, others = plain_keys([kind, label, time, features, others])
+    if kind is None:
+        kind = "logistic" if others.get("bandit") else "fm"
     keys: Keys = {"job": "model", "source": {}, "model": _section(kind, "kind")}
     if time is not None:
         keys["event_time"] = _section(time, "column")
@@ -120,6 +122,8 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         keys[name] = keys[name] | value if both else value
     if is_recommender(keys):
         return _with_recommender_defaults(keys)
+    if keys.get("bandit") and any(one.get("attribute_of") for one in keys.get("features", ())):
+        keys.setdefault("event_time", dict(_IN_ORDER))
     explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
     is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {*explode}
     if "label" in keys or not (is_made or keys.get("labels")):
@@ -127,8 +131,12 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
     return keys
 
 
+def kind_of(keys: Keys) -> str:
+    return "bandit" if keys.get("bandit") else str(keys["model"].get("kind"))
+
+
 def is_recommender(keys: Keys) -> bool:
-    return bool(keys["model"].get("kind") == "recommender")
+    return kind_of(keys) == "recommender"
 
 
 def _with_recommender_defaults(keys: Keys) -> Keys:
@@ -151,7 +159,9 @@ def check_keys(keys: Keys, folder: Path) -> None:
     """Validate the keys that do not depend on the data. Raises JobFileError."""
     entries = [one for one in keys.get("features", ()) if "kind" in one]
     features = entries or [{"name": "item", "kind": "categorical"}]
-    job_of(with_tables_as_source({**keys, "features": features}), folder)
+    # A bandit refers to features, so it is checked once all of them are known.
+    unknown = {} if entries == keys.get("features") else {"bandit": None}
+    job_of(with_tables_as_source({**keys, "features": features, **unknown}), folder)
 
 
 def with_tables_as_source(keys: Keys) -> Keys:
@@ -192,6 +202,8 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
         if column is not None and name in lists and is_list(column.type):
             column = column.flatten()
         guess = {"kind": "categorical"} if column is None else _kind(name, column, are_texts)
+        if keys.get("bandit") and name == "position" and column is not None:
+            guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
         if "column" not in entry and name in names and without_ranges(name) != name:
             found[-1] |= {"name": without_ranges(name), "column": name}

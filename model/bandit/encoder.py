@@ -1,0 +1,106 @@
+"""Summarize the context and the numeric attributes of examples in vectors of a fixed size.
+
+The random directions are hashes of columns and IDs, so they need no storage. Stored heads depend on them.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import NormalDist
+from typing import TYPE_CHECKING
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.model.bandit.kernels.signs import add_signs
+from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, I64
+    from trilith.model.bandit.options import BanditSection
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureLayout
+
+# The share of the context vector that is linear in the features.
+_LINEAR_SHARE = 3 / 8
+# Each numeric attribute has a head. If there are more, they are projected onto this many directions.
+_MOST_ATTRIBUTES = 8
+_MASK, _MISSING = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
+
+
+class Encoder:
+    """Maps a context to [1 | random projections | random Fourier features] (Rahimi and Recht 2007).
+
+    Each of the three parts has a norm of about 1.
+
+    parts: The part to which each entry of the context vector belongs, int64[size].
+    attributes: The names of the columns of scales(), after the first.
+    """
+
+    def __init__(self, layout: FeatureLayout, options: BanditSection) -> None:
+        size, roles = options.context_size, options.roles
+        self._curved = 1 + int(size * _LINEAR_SHARE)
+        sizes = [1, self._curved - 1, size - self._curved]
+        self.parts: I64 = np.repeat(np.arange(3), sizes)
+        self._ids = [one.name for one in layout.fields if roles[one.name] in ("context", "history")]
+        numeric = [name for name in layout.spans if roles.get(name) == "context"]
+        self._projection = _directions(layout, options, numeric, size)
+        features = len(self._ids) + len(numeric)
+        self._scale = np.float32(1 / math.sqrt(features or 1))
+        norms = np.sqrt(np.array([1, 1, 2] if features else [1, 0, 0]) / sizes)
+        self._norms = norms[self.parts].astype(np.float32)
+        self._phases = (2 * np.pi * np.array(_uniform("", sizes[2]))).astype(np.float32)
+        numeric = [name for name in layout.spans if features and roles.get(name) == "attribute"]
+        self.attributes = [one for name in numeric for one in layout.numbers[layout.spans[name]]]
+        if len(self.attributes) <= _MOST_ATTRIBUTES:
+            chosen = [[name == one for one in self.attributes] for name in layout.numbers]
+            shape = layout.dense_width, len(self.attributes)
+            self._of_attributes = np.array(chosen, np.float32).reshape(shape)
+        else:
+            self.attributes = [f"direction {at}\t" for at in range(_MOST_ATTRIBUTES)]
+            self._of_attributes = _directions(layout, options, numeric, _MOST_ATTRIBUTES)
+            self._of_attributes /= math.sqrt(len(numeric))
+
+    def contexts(self, batch: Batch, numbers: F32) -> F32:
+        """Return the context vectors (float32[n, size]) of a batch with the given numeric inputs."""
+        found: F32 = numbers @ self._projection
+        if self._ids:
+            fids = np.concatenate([batch.columns[name].fids for name in self._ids])
+            add_signs(fids, offsets_of(batch, self._ids), _MASK, _MISSING, found)
+        found *= self._scale
+        found[:, 0] = 1
+        found[:, self._curved :] = np.cos(found[:, self._curved :] + self._phases)
+        found *= self._norms
+        return found
+
+    def scales(self, numbers: F32) -> F32:
+        """Return each example's multipliers of the shared heads: 1, and then its numeric attributes."""
+        found = np.ones((len(numbers), 1 + len(self.attributes)), np.float32)
+        found[:, 1:] = numbers @ self._of_attributes
+        return found
+
+
+def offsets_of(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
+    """Return where each example's IDs begin if the named columns, and `more` single-valued ones, are concatenated."""
+    columns = [batch.columns[name] for name in names]
+    if all(one.offsets is None for one in columns):
+        return np.arange((len(names) + more) * batch.size + 1)
+    rest = np.ones(more * batch.size, np.int64)
+    return np.cumsum(np.concatenate([[0], *(one.lengths for one in columns), rest]))
+
+
+def _directions(
+    layout: FeatureLayout, options: BanditSection, names: Sequence[str], size: int
+) -> F32:
+    """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
+    found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf
+    for name in names:
+        for at, row in enumerate(found[layout.spans[name]]):
+            row[:] = [normal(one) for one in _uniform(f"{options.columns[name]} {at}", size)]
+    return found
+
+
+def _uniform(key: str, count: int) -> list[float]:
+    return [((xxh3_64_intdigest(key.encode(), at) >> 32) + 0.5) / 2**32 for at in range(count)]

@@ -1,0 +1,270 @@
+"""Assumed density filtering of a logistic regression whose Gaussian posterior is block-diagonal (ADR 0106).
+
+A block is a single weight, or a head with d weights. Rows hold only evidence, without the prior:
+
+- A weight: its information (precision times mean) and its precision.
+- A head: its information vector, and then the upper triangle of its precision matrix, row by row.
+
+A solved head is float32[1 + d, d]: the posterior mean, and then the covariance.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from trilith.base.arrays import F32, F64, I64, Int
+from trilith.base.jit.decorators import called_with, inlined, kernel, out_of_line
+
+# The mean of sigmoid(N(m, v)) is about sigmoid(m / sqrt(1 + _PROBIT * v)) (MacKay 1992).
+_PROBIT = math.pi / 8
+# The fixed-point iterations that undo a fake negative.
+_ROUNDS = 12
+# No example moves its prediction beyond these log odds, however large its weight is.
+_LARGEST_LOGIT = 12.0
+# Corrections of fake negatives have no curvature that would stop a burst of them, so their limit is lower.
+_LARGEST_CORRECTED = 5.0
+# The rows of the scratch array `blocks`, which has a column for each block of an example.
+BLOCK_ROWS = 3
+_MEAN, _VARIANCE, _RATIO = range(BLOCK_ROWS)
+
+
+class Terms(NamedTuple):
+    """The blocks of n examples. Example i has the entries from offsets[f * n + i] on in field f.
+
+    rows, values: The block of each entry, and its multiplier.
+    priors: The prior precisions of each field: one for a weight, or d for a head.
+    own: 1 for each field that differs between the candidates of a request, and otherwise 0.
+    """
+
+    offsets: I64
+    rows: I64
+    values: F32
+    priors: F32
+    own: F32
+
+
+@inlined
+def _add(target: np.ndarray, factor: float | np.floating, source: np.ndarray) -> None:
+    for i in range(len(source)):
+        target[i] += factor * source[i]
+
+
+@inlined
+def _dot(left: F32, right: F32) -> float:
+    total = 0.0
+    for i in range(len(left)):
+        total += left[i] * right[i]
+    return total
+
+
+@called_with(matrices="rows priors tags work", cubes="solved")
+@kernel
+def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work: F64) -> None:
+    """Write the posterior of head i to solved[slots[i]], unless the slot's tag shows that it is there already.
+
+    priors: float32[u, d]. tags: float32[slots, 3 d], initially zero. work: float64[d + 1, d + 1], scratch.
+    """
+    d = priors.shape[1]
+    for head in range(len(rows)):
+        row, prior, tag, changes = rows[head], priors[head], tags[slots[head]], 0
+        # Every example changes the information or the precision matrix's first row.
+        for i in range(3 * d):
+            word = row[i] if i < 2 * d else prior[i - 2 * d]
+            changes += int(word != tag[i])
+            tag[i] = word
+        if changes:
+            _solve(row, prior, solved[slots[head]], work)
+
+
+@inlined
+def _solve(row: F32, prior: F32, out: F32, work: F64) -> None:
+    """Invert the precision matrix by Gauss-Jordan elimination, with the information as an extra column."""
+    d = at = len(prior)
+    for i in range(d):
+        for j in range(i, d):
+            work[i, j] = work[j, i] = row[at]
+            at += 1
+        work[i, i] += prior[i]
+        work[i, d] = row[i]
+    scaled = work[d]
+    for k in range(d):
+        # Only rounding can take a pivot below the prior.
+        inverse, work[k, k] = 1 / max(work[k, k], prior[k]), 1.0
+        for j in range(d + 1):
+            scaled[j] = work[k, j] = work[k, j] * inverse
+        for i in range(d):
+            if i != k and work[i, k]:
+                factor, work[i, k] = work[i, k], 0.0
+                _add(work[i], -factor, scaled)
+    for i in range(d):
+        out[0, i] = work[i, d]
+        for j in range(d):
+            out[1 + i, j] = work[i, j]
+
+
+@out_of_line
+def _read(
+    example: Int,
+    weights: Terms,
+    sums: F64,
+    heads: Terms,
+    solved: F32,
+    contexts: F32,
+    blocks: F64,
+    gains: F32,
+) -> tuple[int, float, float, float]:
+    """Fill `blocks` for one example, and `gains` with each head's covariance times its input.
+
+    Returns the number of blocks, and the logit's mean, variance and own variance.
+    """
+    n, d = contexts.shape
+    context, count, own = contexts[example], 0, 0.0
+    for f in range(len(heads.own)):
+        for at in range(heads.offsets[f * n + example], heads.offsets[f * n + example + 1]):
+            head, value, gain = solved[heads.rows[at]], heads.values[at], gains[count]
+            for i in range(d):
+                gain[i] = 0
+            for i in range(d):
+                _add(gain, value * context[i], head[1 + i])
+            blocks[_MEAN, count] = value * _dot(head[0], context)
+            blocks[_VARIANCE, count] = max(value * _dot(gain, context), 0.0)
+            own += heads.own[f] * blocks[_VARIANCE, count]
+            count += 1
+    for f in range(len(weights.own)):
+        for at in range(weights.offsets[f * n + example], weights.offsets[f * n + example + 1]):
+            row, value = weights.rows[at], weights.values[at]
+            spread = value / (weights.priors[f] + max(sums[row, 1], 0.0))
+            blocks[_MEAN, count], blocks[_VARIANCE, count] = spread * sums[row, 0], spread * value
+            own += weights.own[f] * blocks[_VARIANCE, count]
+            count += 1
+    mean = variance = 0.0
+    for k in range(count):
+        mean += blocks[_MEAN, k]
+        variance += blocks[_VARIANCE, k]
+        blocks[_RATIO, k] = 1.0
+    return count, mean, variance, own
+
+
+@called_with(matrices="sums contexts blocks gains out", cubes="solved")
+@kernel
+def predict(
+    weights: Terms,
+    sums: F64,
+    heads: Terms,
+    solved: F32,
+    contexts: F32,
+    blocks: F64,
+    gains: F32,
+    out: F64,
+) -> None:
+    """Fill `out` (float64[3, n]) with the predictions' log odds, and their total and own standard deviations.
+
+    sums: The rows of the weights. contexts: float32[n, d].
+    Scratch: blocks, float64[BLOCK_ROWS, most blocks per example]; gains, float32[most heads per example, d].
+    """
+    for i in range(len(contexts)):
+        _, mean, variance, own = _read(i, weights, sums, heads, solved, contexts, blocks, gains)
+        shrink = 1 / math.sqrt(1 + _PROBIT * variance)
+        out[0, i] = shrink * mean
+        out[1, i], out[2, i] = shrink * math.sqrt(variance), shrink * math.sqrt(own)
+
+
+@inlined
+def _predicted(mean: float, variance: float) -> tuple[float, float, float]:
+    """Return the factor by which uncertainty shrinks the logit, the prediction, and the loss's curvature."""
+    shrink = 1 / math.sqrt(1 + _PROBIT * variance)
+    chance = 1 / (1 + math.exp(-shrink * mean))
+    return shrink, chance, shrink * shrink * chance * (1 - chance)
+
+
+@inlined
+def _before_negative(mean: float, variance: float, blocks: F64, count: int) -> tuple[float, float]:
+    """Return the mean and variance that a negative label would turn into the given ones.
+
+    Sets each block's _RATIO to its variance before that label, divided by its current variance.
+    """
+    before = mean
+    chance, curvature = _predicted(mean, variance)[1:]
+    for _ in range(_ROUNDS):
+        variance = 0.0
+        for k in range(count):
+            blocks[_RATIO, k] = 1 / (1 - curvature * blocks[_VARIANCE, k] * blocks[_RATIO, k])
+            variance += blocks[_VARIANCE, k] * blocks[_RATIO, k]
+        before = mean + variance * chance / math.sqrt(1 + _PROBIT * variance)
+        chance, curvature = _predicted(before, variance)[1:]
+    return before, variance
+
+
+@called_with(matrices="sums contexts blocks gains added head_slopes", cubes="solved")
+@kernel
+def learn(
+    weights: Terms,
+    sums: F64,
+    heads: Terms,
+    solved: F32,
+    contexts: F32,
+    blocks: F64,
+    gains: F32,
+    labels: F32,
+    importance: F32,
+    has_fake_negatives: bool,
+    added: F32,
+    weight_slopes: F64,
+    head_slopes: F64,
+) -> None:
+    """Train `sums` and `solved` on each example in turn. The first arguments are those of predict().
+
+    added: The evidence of the heads is added to these rows.
+    weight_slopes, head_slopes: The derivatives of the labels' log likelihood by the logarithms of the prior
+        variances are added to these arrays, float64[fields] and float64[fields, d].
+    """
+    n, d = contexts.shape
+    for e in range(n):
+        if importance[e] <= 0:
+            continue
+        count, mean, variance, _ = _read(e, weights, sums, heads, solved, contexts, blocks, gains)
+        corrects = has_fake_negatives and labels[e] > 0
+        if corrects:
+            mean, variance = _before_negative(mean, variance, blocks, count)
+        shrink, chance, curvature = _predicted(mean, variance)
+        error, limit = shrink * (labels[e] - chance), _LARGEST_LOGIT / shrink
+        by_variance = -0.5 * _PROBIT * shrink * shrink * mean
+        if corrects:
+            # Both labels have the same curvature, so only the difference of their errors remains.
+            error, curvature = shrink, 0.0
+            limit = _LARGEST_CORRECTED / shrink + variance * shrink * chance
+            by_variance += shrink * chance
+        power = importance[e] / (1 + (importance[e] - 1) * curvature * variance)
+        room = max(limit - (mean if error > 0 else -mean), 0.0) / variance
+        error, curvature = min(max(power * error, -room), room), power * curvature
+        curvature = min(curvature, 0.999 / variance)
+        context, k = contexts[e], 0
+        for f in range(len(heads.own)):
+            for at in range(heads.offsets[f * n + e], heads.offsets[f * n + e + 1]):
+                head, row, gain = solved[heads.rows[at]], added[heads.rows[at]], gains[k]
+                step, ratio, value = error * blocks[_RATIO, k], blocks[_RATIO, k], heads.values[at]
+                for i in range(d):
+                    moved = head[0, i] + by_variance * ratio * gain[i]
+                    head_slopes[f, i] += step * heads.priors[f * d + i] * gain[i] * moved
+                scale, begin = value / (1 - curvature * blocks[_VARIANCE, k]), d
+                _add(head[0], np.float32(step), gain)
+                _add(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
+                for i in range(d):
+                    _add(head[1 + i], np.float32(-curvature * gain[i]), gain)
+                    factor = np.float32(scale * value * curvature * context[i])
+                    _add(row[begin:], factor, context[i:])
+                    begin += d - i
+                k += 1
+        for f in range(len(weights.own)):
+            for at in range(weights.offsets[f * n + e], weights.offsets[f * n + e + 1]):
+                own, value, prior = sums[weights.rows[at]], weights.values[at], weights.priors[f]
+                step, ratio = error * blocks[_RATIO, k], blocks[_RATIO, k]
+                moved = blocks[_MEAN, k] + by_variance * ratio * blocks[_VARIANCE, k]
+                weight_slopes[f] += step * prior / (prior + max(own[1], 0.0)) * moved
+                scale = value / (1 - curvature * blocks[_VARIANCE, k])
+                own[0] += scale * (step + curvature * blocks[_MEAN, k])
+                own[1] += scale * value * curvature
+                k += 1

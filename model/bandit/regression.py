@@ -1,0 +1,231 @@
+"""The bandit's model: logit = a sum of weights + the context vector times a sum of heads (ADR 0106).
+
+Rows hold sums of evidence. The "gradients" are the negated changes of those sums, which shards apply by SGD at
+rate 1. A batch is filtered one example at a time inside the worker, so the number of shards does not matter.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.bandit.encoder import Encoder, offsets_of
+from trilith.model.bandit.features import HEADS
+from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, learn, predict
+from trilith.model.bandit.solved_heads import SolvedHeads
+from trilith.model.batch import Gradients
+from trilith.model.model import DenseShape
+from trilith.model.scratch import SavedForward
+from trilith.ps.optimizers import AdaGrad, Sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.base.arrays import F32, F64, I64
+    from trilith.model.bandit.options import BanditSection
+    from trilith.model.batch import Inputs
+    from trilith.model.features import FeatureLayout, FidField
+    from trilith.ps.optimizers import Optimizer
+
+# Dense variables: the rows of the bias and the numeric inputs, and those of the heads that all items share.
+WEIGHTS, SHARED_HEADS = "bandit.weights", "bandit.heads"
+# Dense variables: the logarithm of each field's prior variance, relative to its initial value.
+WEIGHT_PRIORS, HEAD_PRIORS = "bandit.weight_priors", "bandit.head_priors"
+
+# The initial prior variances of the logit, which the fields of a role divide among them.
+_VARIANCES = {
+    "bias": 4.0,
+    "offset": 0.5,
+    "context": 0.3,
+    "item": 0.2,
+    "attribute": 0.3,
+    "cross": 1.0,
+    "statistic": 0.1,
+}
+# The same for the three parts of a head. An ID's own weight already serves as its head's constant.
+_OF_HEADS, _OF_SHARED_HEAD = (0.01, 0.5, 0.5), (0.5, 0.5, 0.5)
+_PRIOR_OPTIMIZER = AdaGrad(learning_rate=0.8, initial_accumulator=1.0)
+# The bound of the logarithms, and their step for heads. Each step makes replicas solve all heads again.
+_FARTHEST, _STEP = 5.0, 0.25
+# Normalized inputs are within 2.4. Others are clipped, so that an outlier cannot swamp the sums.
+_LARGEST_INPUT = 10.0
+
+
+class _Posterior(NamedTuple):
+    """The arguments that the kernels share."""
+
+    weights: Terms
+    sums: F64
+    heads: Terms
+    solved: F32
+    contexts: F32
+    blocks: F64
+    gains: F32
+
+
+class BayesianRegression:
+    """A Bayesian logistic regression that fits its prior variances to the stream (empirical Bayes)."""
+
+    row_width = leading_zeros = 2
+
+    def __init__(self, layout: FeatureLayout, options: BanditSection) -> None:
+        roles, self._options = options.roles, options
+        self._encoder = Encoder(layout, options)
+        self._ids = [one for one in layout.fields if roles[one.name] not in ("head", "history")]
+        self._headed = [one for one in layout.fields if roles[one.name] == "head"]
+        self._table = self._ids[0].table
+        # The shared head already has the weights of the numeric context.
+        numeric = {
+            at: roles.get(name, "statistic")
+            for name, span in layout.spans.items()
+            for at in range(span.start, span.stop)
+            if roles.get(name) != "context"
+        }
+        self._numeric = np.array([*numeric], np.int64)
+        self._names = ["", *(layout.numbers[at] for at in numeric)]
+        each = [*(roles[one.name] for one in self._ids), "bias", *numeric.values()]
+        counts = Counter(each)
+        self._variances = np.array([_VARIANCES[one] / counts[one] for one in each], np.float32)
+        self._own = np.array([one not in ("bias", "offset", "context") for one in each], np.float32)
+        heads = len(self._headed) + len(self._encoder.attributes)
+        self._head_variances = np.array([_OF_HEADS] * (heads + 1), np.float32) / max(heads, 1)
+        self._head_variances[len(self._headed)] = _OF_SHARED_HEAD
+        self._own_heads = (np.arange(heads + 1) != len(self._headed)).astype(np.float32)
+        self._cache = SolvedHeads(options.context_size)
+        self._pending: SavedForward[tuple[_Posterior, I64]] = SavedForward()
+        self._predicted = np.empty((3, 0))
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        shared, add = ["", *self._encoder.attributes], Sgd(learning_rate=1.0)
+        ids, headed = ([one.name for one in some] for some in (self._ids, self._headed))
+        return {
+            WEIGHTS: _shape(self._names, self.row_width, add),
+            SHARED_HEADS: _shape(shared, self._options.table_widths()[HEADS], add),
+            WEIGHT_PRIORS: _shape(ids + self._names, 1, _PRIOR_OPTIMIZER),
+            HEAD_PRIORS: _shape(headed + shared, len(_OF_HEADS), _PRIOR_OPTIMIZER),
+        }
+
+    def forward(self, inputs: Inputs) -> F32:
+        found, slots = self._posterior(inputs)
+        self._pending.put(inputs, (found, slots))
+        self._predicted = np.empty((3, inputs.batch.size))
+        cached = found.heads._replace(rows=slots[found.heads.rows])
+        predict(*found._replace(heads=cached), self._predicted)
+        logits: F32 = self._predicted[0].astype(np.float32)
+        return logits
+
+    def uncertainty(self) -> tuple[F64, F64]:
+        """Return the standard deviations of the last logits: in total, and without the context's own terms."""
+        return self._predicted[1], self._predicted[2]
+
+    def backward(self, dlogits: F32) -> Gradients:
+        """Return the batch's evidence. `dlogits` only selects the examples: those with a zero are left out."""
+        inputs, (found, slots) = self._pending.take()
+        batch, options, dense = inputs.batch, self._options, inputs.dense
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        importance = (dlogits != 0).astype(np.float32)
+        if batch.weights is not None:
+            importance *= batch.weights
+        heads, sums = np.concatenate(_head_rows(inputs)), found.sums.copy()
+        added, slopes = np.zeros_like(heads), np.zeros(len(self._own))
+        by_input = np.zeros((len(self._own_heads), options.context_size))
+        learn(
+            *found._replace(sums=sums, solved=found.solved[slots]),
+            np.array(batch.labels),
+            importance,
+            options.has_fake_negatives,
+            added,
+            slopes,
+            by_input,
+        )
+        of_weights = _gradients(found.sums, sums - found.sums, 1, options.memory)
+        of_heads = _gradients(heads, added, options.context_size, options.memory)
+        numbers, shared = len(dense[WEIGHTS]), len(dense[SHARED_HEADS])
+        rows = {self._table: of_weights[:-numbers], HEADS: of_heads[:-shared]}
+        by_part = by_input @ np.eye(len(_OF_HEADS))[self._encoder.parts]
+        return Gradients(
+            {table: rows[table] for table in inputs.lookups},
+            {
+                WEIGHTS: of_weights[-numbers:],
+                SHARED_HEADS: of_heads[-shared:],
+                WEIGHT_PRIORS: _bounded(slopes[:, None], dense[WEIGHT_PRIORS]),
+                HEAD_PRIORS: _bounded(by_part, dense[HEAD_PRIORS]),
+            },
+        )
+
+    def _posterior(self, inputs: Inputs) -> tuple[_Posterior, I64]:
+        """Return the kernels' arguments, and the index of each of the batch's heads in the cache."""
+        batch, dense, n = inputs.batch, inputs.dense, inputs.batch.size
+        numbers = np.minimum(np.maximum(batch.dense, -_LARGEST_INPUT), _LARGEST_INPUT)
+        values = np.ones((n, len(self._names)), np.float32)
+        values[:, 1:] = numbers[:, self._numeric]
+        priors = (np.exp(-dense[WEIGHT_PRIORS][:, 0]) / self._variances).astype(np.float32)
+        weights = _terms(inputs, self._ids, values, priors, self._own)
+        priors = np.exp(-_STEP * np.rint(dense[HEAD_PRIORS] / _STEP)) / self._head_variances
+        priors = priors.take(self._encoder.parts, axis=1)
+        heads = _terms(inputs, self._headed, self._encoder.scales(numbers), priors, self._own_heads)
+        parts = _head_rows(inputs)
+        fields = np.zeros(sum(map(len, parts)), np.int64)
+        for f in range(1, len(priors)):
+            fields[heads.rows[heads.offsets[f * n] : heads.offsets[f * n + n]]] = f
+        keys = inputs.lookups[HEADS].fids.tolist() if self._headed else []
+        keys.extend(range(len(keys) - len(fields), 0))
+        slots = self._cache.slots(keys, parts, priors[fields])
+        most = _most_per_example(heads, n)
+        found = _Posterior(
+            weights,
+            np.concatenate([inputs.rows[self._table], dense[WEIGHTS]], dtype=np.float64),
+            heads,
+            self._cache.solved,
+            self._encoder.contexts(batch, numbers),
+            np.empty((BLOCK_ROWS, most + _most_per_example(weights, n))),
+            np.empty((most, priors.shape[1]), np.float32),
+        )
+        return found, slots
+
+
+def _shape(names: Sequence[str], width: int, optimizer: Optimizer) -> DenseShape:
+    parts = tuple((name, 1) for name in names)
+    return DenseShape((len(names), width), parts=(parts, None), optimizer=optimizer)
+
+
+def _head_rows(inputs: Inputs) -> list[F32]:
+    shared = inputs.dense[SHARED_HEADS]
+    return [inputs.rows.get(HEADS, shared[:0]), shared]
+
+
+def _terms(
+    inputs: Inputs, fields: Sequence[FidField], numbers: F32, priors: F32, own: F32
+) -> Terms:
+    """Return the terms of some fields of one table, and of numbers whose rows follow those of that table."""
+    n, more = numbers.shape
+    offsets = offsets_of(inputs.batch, [one.name for one in fields], more)
+    first = len(inputs.rows[fields[0].table]) if fields else 0
+    places = [inputs.lookups[one.table].inverse[one.name] for one in fields]
+    rows = np.concatenate([*places, np.arange(first, first + more).repeat(n)])
+    values = np.ones(len(rows), np.float32)
+    values[len(rows) - n * more :] = numbers.T.reshape(-1)
+    for f, field in enumerate(fields):
+        if field.pooling == "mean":
+            lengths = inputs.batch.columns[field.name].lengths
+            values[offsets[f * n] : offsets[f * n + n]] /= lengths.repeat(lengths)
+    return Terms(offsets, rows, values, priors.reshape(-1), own)
+
+
+def _most_per_example(terms: Terms, n: int) -> int:
+    lengths = terms.offsets[1:] - terms.offsets[:-1]
+    return int(lengths.reshape(len(terms.own), n).sum(axis=0).max(initial=0))
+
+
+def _gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: float) -> F32:
+    """Return the negated changes of rows that gain evidence and fade, so that their precision stays below `memory`."""
+    gained = added[:, precision_at, None]
+    found = (rows + added) * (gained / (gained + memory)) - added
+    return found.astype(np.float32, copy=False)
+
+
+def _bounded(slopes: F64, logarithms: F32) -> F32:
+    """Return the gradients of prior variances, with zeros for those that would leave their bounds."""
+    return np.where(np.sign(slopes) * logarithms < _FARTHEST, -slopes, 0).astype(np.float32)

@@ -1,0 +1,53 @@
+"""A cache of the posteriors of heads, which take a hundred times as long to solve as to use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.bandit.kernels.posterior import solve_heads
+from trilith.ps.table.arrays import for_kernel
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, I64
+
+# The cache starts over once it has this many floats (128 MiB).
+_MOST_FLOATS = 1 << 25
+
+
+class SolvedHeads:
+    """The means and covariances of recently used heads. The cache never changes a result. Not thread-safe.
+
+    solved: float32[slots, 1 + size, size]; see kernels.posterior.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._slots: dict[int, int] = {}
+        self._work = np.empty((size + 1, size + 1))
+        self._allocate(0)
+
+    def slots(self, keys: Sequence[int], parts: Sequence[F32], priors: F32) -> I64:
+        """Solve the heads that have changed, and return the index of each head in `solved`.
+
+        keys: A distinct key for each head. parts: Their rows, in consecutive arrays. priors: float32[u, size].
+        """
+        known, most = self._slots, max(_MOST_FLOATS // self._size**2, len(keys))
+        slots = np.array([known.setdefault(key, len(known)) for key in keys], np.int64)
+        if len(known) > most:
+            known.clear()
+            return self.slots(keys, parts, priors)
+        if len(known) > len(self.solved):
+            self._allocate(min(2 * len(known), most))
+        begin = 0
+        for rows in map(for_kernel, parts):
+            solve_heads(rows, priors[begin:], slots[begin:], self._tags, self.solved, self._work)
+            begin += len(rows)
+        return slots
+
+    def _allocate(self, slots: int) -> None:
+        self.solved: F32 = np.empty((slots, 1 + self._size, self._size), np.float32)
+        self._tags: F32 = np.zeros((slots, 3 * self._size), np.float32)
