@@ -17,6 +17,7 @@ from trilith.base.jit.decorators import BRIEF
 from trilith.base.rpc.undecodable import decoded
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import DenseFeature, FidFeature
+from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
 from trilith.model.missing import USUAL_MISSING
@@ -213,6 +214,10 @@ class _Features:
             for one in varying
             if isinstance(one, DenseFeature)
         ]
+        # The inputs and columns of the numbers that reach the model unchanged, and the other numbers.
+        raw = {at: self._at[one.columns[0]] for at, one in self._dense if _is_raw(one)}
+        self._raw = np.array([[*raw], [*raw.values()]], np.int64)
+        self._transformed = [(at, one) for at, one in self._dense if at not in raw]
         # Lists and vectors are filled in from stored state, unless a request gives them.
         listed = {name for one in spec.given if one.reads == "values" for name in one.columns}
         self._listed = [self._at[name] for name in listed]
@@ -241,6 +246,17 @@ class _Features:
             return found
         return self._with_others(found, request, event_ts_us)
 
+    def _copy_numbers(self, request: WireRequest, out: F32) -> bool:
+        """Copy all untransformed numbers at once. Return False if one is missing, very large or no number."""
+        inputs, columns = self._raw
+        varies = request.origins[columns] == wire.CANDIDATES
+        cells = columns * request.size + np.arange(request.size)[:, None] * varies
+        values = _numbers(request.kinds[cells], request.words[cells])
+        if not np.abs(values).max() <= LARGEST_INPUT:
+            return False
+        out[:, inputs] = values
+        return True
+
     def _with_others(
         self, found: RequestFeatures, request: WireRequest, event_ts_us: int
     ) -> RequestFeatures | None:
@@ -250,7 +266,8 @@ class _Features:
         origins = request.origins.tolist()
         own = {name for name, at in self._read if origins[at] == wire.CANDIDATES}
         once, each = (_CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size))
-        for at, number in self._dense:
+        are_copied = self._raw.size and self._copy_numbers(request, found.numbers)
+        for at, number in self._transformed if are_copied else self._dense:
             rows = once if own.isdisjoint(number.columns) else each
             found.numbers[:, at] = number.extract(rows)
         names = list(self._fields)
@@ -295,6 +312,18 @@ def _constants(spec: FeatureSpec, varying: Collection[str]) -> tuple[dict[str, F
     return ids, numbers
 
 
+def _is_raw(feature: DenseFeature) -> bool:
+    if not isinstance(feature, Numeric):
+        return False
+    return (feature.transform, feature.mean, feature.scale) == ("none", None, None)
+
+
+def _numbers(kinds: U8, words: I64) -> F64:
+    """Return the values of a request's cells, with NaN for those that hold no number."""
+    integers = np.where(kinds == wire.INTEGER, words, np.nan)
+    return np.where(kinds == wire.NUMBER, words.view(np.float64), integers)
+
+
 def _repeated(column: FidColumn, size: int) -> FidColumn:
     return FidColumn(np.repeat(column.fids, size)) if len(column.fids) == 1 else column
 
@@ -331,6 +360,5 @@ class _CellRows(InputRows):
         kinds, words = self._request.kinds[cells], self._request.words[cells]
         if (kinds == wire.TEXT).any():
             self.is_odd = True
-        values: F64 = np.where(kinds == wire.INTEGER, words, np.nan)
-        values = np.where(kinds == wire.NUMBER, words.view(np.float64), values)
+        values = _numbers(kinds, words)
         return Numbers(values if count == self.size else np.repeat(values, self.size))
