@@ -87,7 +87,7 @@ def find(effort: Effort) -> Finding:
         curves[title] = rules.visits, percent_of_oracle(clicks[..., None, :]).mean(axis=1)
     if "coverage" in parts:
         worlds = _available(selected(all_worlds, _ONE_OF_EACH))
-        tables.append(own_log_coverage(worlds, *effort.of((50, 2), (1_000, 100), (5_000, 200))))
+        tables.append(own_log_coverage(worlds, *effort.of((50, 2), (500, 100), (5_000, 200))))
     if "open-bandit" in parts:
         try:
             tables.append(open_bandit_coverage())

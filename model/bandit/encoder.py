@@ -35,7 +35,7 @@ class Encoder:
 
     Each of the three parts has a norm of about 1.
 
-    parts: The part to which each entry of the context vector belongs, int64[size].
+    parts: The part to which each entry of the context vector belongs, int64[size]. edges: The parts' bounds.
     attributes: The names of the columns of scales(), after the first.
     """
 
@@ -43,6 +43,7 @@ class Encoder:
         size, roles = options.context_size, options.roles
         self._curved = 1 + int(size * _LINEAR_SHARE)
         sizes = [1, self._curved - 1, size - self._curved]
+        self.edges: I64 = np.cumsum([0, *sizes])
         self.parts: I64 = np.repeat(np.arange(3), sizes)
         self._ids = [one.name for one in layout.fields if roles[one.name] in ("context", "history")]
         numeric = [name for name in layout.spans if roles.get(name) == "context"]

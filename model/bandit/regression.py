@@ -18,7 +18,7 @@ from trilith.model.bandit.solved_heads import SolvedHeads
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
 from trilith.model.scratch import SavedForward
-from trilith.ps.optimizers import AdaGrad, Sgd
+from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from trilith.model.bandit.options import BanditSection
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout, FidField
-    from trilith.ps.optimizers import Optimizer
 
 # Dense variables: the rows of the bias and the numeric inputs, and those of the heads that all items share.
 WEIGHTS, SHARED_HEADS = "bandit.weights", "bandit.heads"
-# Dense variables: the logarithm of each field's prior variance, relative to its initial value.
+# Dense variables with a pair for each prior variance: its logarithm, relative to its initial value, and the
+# accumulator that scales its steps.
 WEIGHT_PRIORS, HEAD_PRIORS = "bandit.weight_priors", "bandit.head_priors"
 
 # The initial prior variances of the logit, which the fields of a role divide among them.
@@ -46,9 +46,14 @@ _VARIANCES = {
 }
 # The same for the three parts of a head. An ID's own weight already serves as its head's constant.
 _OF_HEADS, _OF_SHARED_HEAD = (0.01, 0.5, 0.5), (0.5, 0.5, 0.5)
-_PRIOR_OPTIMIZER = AdaGrad(learning_rate=0.8, initial_accumulator=1.0)
-# The bound of the logarithms, and their step for heads. Each step makes replicas solve all heads again.
-_FARTHEST, _STEP = 5.0, 0.25
+# The learning rate of the logarithms, and the accumulator at which their steps stop shrinking.
+_RATE, _MOST_INFORMATION = 0.7, 1e4
+# The bounds of the logarithms. A prior that collapsed would end the exploration that could restore it.
+_LOWEST, _HIGHEST = -1.0, 5.0
+# Heads round the logarithms to this step, because each change makes replicas solve all heads again.
+_STEP = 0.25
+# The largest share of a row that one batch removes, so that concurrent batches cannot remove all of it.
+_MOST_FADED = 1 / 32
 # Normalized inputs are within 2.4. Others are clipped, so that an outlier cannot swamp the sums.
 _LARGEST_INPUT = 10.0
 
@@ -98,13 +103,13 @@ class BayesianRegression:
         self._predicted = np.empty((3, 0))
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        shared, add = ["", *self._encoder.attributes], Sgd(learning_rate=1.0)
+        shared = ["", *self._encoder.attributes]
         ids, headed = ([one.name for one in some] for some in (self._ids, self._headed))
         return {
-            WEIGHTS: _shape(self._names, self.row_width, add),
-            SHARED_HEADS: _shape(shared, self._options.table_widths()[HEADS], add),
-            WEIGHT_PRIORS: _shape(ids + self._names, 1, _PRIOR_OPTIMIZER),
-            HEAD_PRIORS: _shape(headed + shared, len(_OF_HEADS), _PRIOR_OPTIMIZER),
+            WEIGHTS: _shape(self._names, self.row_width),
+            SHARED_HEADS: _shape(shared, self._options.table_widths()[HEADS]),
+            WEIGHT_PRIORS: _shape(ids + self._names, 2),
+            HEAD_PRIORS: _shape(headed + shared, 2 * len(_OF_HEADS)),
         }
 
     def forward(self, inputs: Inputs) -> F32:
@@ -129,29 +134,32 @@ class BayesianRegression:
         if batch.weights is not None:
             importance *= batch.weights
         heads, sums = np.concatenate(_head_rows(inputs)), found.sums.copy()
-        added, slopes = np.zeros_like(heads), np.zeros(len(self._own))
-        by_input = np.zeros((len(self._own_heads), options.context_size))
+        added, slopes = (
+            np.zeros_like(heads),
+            np.zeros((len(self._own) + self._head_variances.size, 2)),
+        )
         learn(
             *found._replace(sums=sums, solved=found.solved[slots]),
             np.array(batch.labels),
             importance,
             options.has_fake_negatives,
             added,
+            self._encoder.edges,
             slopes,
-            by_input,
         )
+        # A single weight follows bursts of equal labels, which would pass for evidence of a wider prior.
+        slopes[: len(self._own), 1] += slopes[: len(self._own), 0] ** 2
         of_weights = _gradients(found.sums, sums - found.sums, 1, options.memory)
         of_heads = _gradients(heads, added, options.context_size, options.memory)
         numbers, shared = len(dense[WEIGHTS]), len(dense[SHARED_HEADS])
         rows = {self._table: of_weights[:-numbers], HEADS: of_heads[:-shared]}
-        by_part = by_input @ np.eye(len(_OF_HEADS))[self._encoder.parts]
         return Gradients(
             {table: rows[table] for table in inputs.lookups},
             {
                 WEIGHTS: of_weights[-numbers:],
                 SHARED_HEADS: of_heads[-shared:],
-                WEIGHT_PRIORS: _bounded(slopes[:, None], dense[WEIGHT_PRIORS]),
-                HEAD_PRIORS: _bounded(by_part, dense[HEAD_PRIORS]),
+                WEIGHT_PRIORS: _prior_steps(slopes[: len(self._own)], dense[WEIGHT_PRIORS]),
+                HEAD_PRIORS: _prior_steps(slopes[len(self._own) :], dense[HEAD_PRIORS]),
             },
         )
 
@@ -163,7 +171,7 @@ class BayesianRegression:
         values[:, 1:] = numbers[:, self._numeric]
         priors = (np.exp(-dense[WEIGHT_PRIORS][:, 0]) / self._variances).astype(np.float32)
         weights = _terms(inputs, self._ids, values, priors, self._own)
-        priors = np.exp(-_STEP * np.rint(dense[HEAD_PRIORS] / _STEP)) / self._head_variances
+        priors = np.exp(-_STEP * np.rint(dense[HEAD_PRIORS][:, ::2] / _STEP)) / self._head_variances
         priors = priors.take(self._encoder.parts, axis=1)
         heads = _terms(inputs, self._headed, self._encoder.scales(numbers), priors, self._own_heads)
         parts = _head_rows(inputs)
@@ -186,9 +194,9 @@ class BayesianRegression:
         return found, slots
 
 
-def _shape(names: Sequence[str], width: int, optimizer: Optimizer) -> DenseShape:
+def _shape(names: Sequence[str], width: int) -> DenseShape:
     parts = tuple((name, 1) for name in names)
-    return DenseShape((len(names), width), parts=(parts, None), optimizer=optimizer)
+    return DenseShape((len(names), width), parts=(parts, None), optimizer=Sgd(learning_rate=1.0))
 
 
 def _head_rows(inputs: Inputs) -> list[F32]:
@@ -220,12 +228,22 @@ def _most_per_example(terms: Terms, n: int) -> int:
 
 
 def _gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: float) -> F32:
-    """Return the negated changes of rows that gain evidence and fade, so that their precision stays below `memory`."""
+    """Return the negated changes of rows that gain evidence and fade, so that their precision stays near `memory`."""
     gained = added[:, precision_at, None]
-    found = (rows + added) * (gained / (gained + memory)) - added
+    found = (rows + added) * np.minimum(gained / (gained + memory), _MOST_FADED) - added
     return found.astype(np.float32, copy=False)
 
 
-def _bounded(slopes: F64, logarithms: F32) -> F32:
-    """Return the gradients of prior variances, with zeros for those that would leave their bounds."""
-    return np.where(np.sign(slopes) * logarithms < _FARTHEST, -slopes, 0).astype(np.float32)
+def _prior_steps(slopes: F64, variable: F32) -> F32:
+    """Return the negated changes of a variable of prior variances.
+
+    This is AdaGrad with the Fisher information as its accumulator. Squared gradients would slow the heads'
+    priors down, because the gradients of fake negatives and of their corrections cancel only across batches.
+    """
+    logarithms, known = variable.reshape(-1, 2).T
+    steps = np.clip(_RATE * slopes[:, 0] / np.sqrt(1 + known + slopes[:, 1]), -2, 2)
+    steps = np.clip(
+        steps, np.minimum(_LOWEST - logarithms, 0), np.maximum(_HIGHEST - logarithms, 0)
+    )
+    found = np.stack([steps, slopes[:, 1] * (known < _MOST_INFORMATION)], axis=1)
+    return -found.astype(np.float32).reshape(variable.shape)

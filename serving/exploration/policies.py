@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, Bool
 
 # The settings of the default policy; see Optimistic.
-DEVIATIONS, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE = 1.0, 0.07, 0.05, 0.005
+DEVIATIONS, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE = 0.85, 0.07, 0.05, 0.005
 # Seeds for hashing the request ID. Impression sampling uses 0, and the traffic split 1.
 _POLICY_SEED, _RANDOM_SHARE_SEED = 2, 3
 # The largest allowed multiplier of standard deviations.

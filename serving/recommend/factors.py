@@ -152,7 +152,7 @@ class Factoriser:
         if self.shares is not None:
             factors[:-1, 0] += self.shares.offsets(fids, self._predictor.pull)
         for field in self._layout.fields:
-            if field.name in self._own:
+            if self.dim and field.name in self._own:
                 places = inputs.lookups[field.table].inverse[field.name]
                 rows = inputs.rows[field.table].take(places, axis=0)[:, self._lead :]
                 if field.pooling is None:

@@ -22,6 +22,10 @@ from trilith.base.jit.decorators import called_with, inlined, kernel, out_of_lin
 _PROBIT = math.pi / 8
 # The fixed-point iterations that undo a fake negative.
 _ROUNDS = 12
+# The attempts to solve a head, each with a stronger prior.
+_ATTEMPTS = 20
+# The limit on the precision that one weighted example adds, which keeps float32 covariances definite.
+_MOST_PRECISION = 100.0
 # No example moves its prediction beyond these log odds, however large its weight is.
 _LARGEST_LOGIT = 12.0
 # Corrections of fake negatives have no curvature that would stop a burst of them, so their limit is lower.
@@ -75,24 +79,27 @@ def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work
             word = row[i] if i < 2 * d else prior[i - 2 * d]
             changes += int(word != tag[i])
             tag[i] = word
-        if changes:
-            _solve(row, prior, solved[slots[head]], work)
+        # A row that expired between a pull and its push can be indefinite, until more evidence arrives.
+        for attempt in range(_ATTEMPTS if changes else 0):
+            if _solve(row, prior, 4.0**attempt, solved[slots[head]], work):
+                break
 
 
 @inlined
-def _solve(row: F32, prior: F32, out: F32, work: F64) -> None:
-    """Invert the precision matrix by Gauss-Jordan elimination, with the information as an extra column."""
+def _solve(row: F32, prior: F32, ridge: float, out: F32, work: F64) -> bool:
+    """Invert the precision matrix by Gauss-Jordan elimination, and return whether it is positive definite."""
+    is_definite = True
     d = at = len(prior)
     for i in range(d):
         for j in range(i, d):
             work[i, j] = work[j, i] = row[at]
             at += 1
-        work[i, i] += prior[i]
+        work[i, i] += ridge * prior[i]
         work[i, d] = row[i]
     scaled = work[d]
     for k in range(d):
-        # Only rounding can take a pivot below the prior.
-        inverse, work[k, k] = 1 / max(work[k, k], prior[k]), 1.0
+        is_definite &= work[k, k] > ridge * prior[k] / 2
+        inverse, work[k, k] = 1 / work[k, k], 1.0
         for j in range(d + 1):
             scaled[j] = work[k, j] = work[k, j] * inverse
         for i in range(d):
@@ -103,6 +110,7 @@ def _solve(row: F32, prior: F32, out: F32, work: F64) -> None:
         out[0, i] = work[i, d]
         for j in range(d):
             out[1 + i, j] = work[i, j]
+    return is_definite
 
 
 @out_of_line
@@ -198,7 +206,7 @@ def _before_negative(mean: float, variance: float, blocks: F64, count: int) -> t
     return before, variance
 
 
-@called_with(matrices="sums contexts blocks gains added head_slopes", cubes="solved")
+@called_with(matrices="sums contexts blocks gains added slopes", cubes="solved")
 @kernel
 def learn(
     weights: Terms,
@@ -212,14 +220,15 @@ def learn(
     importance: F32,
     has_fake_negatives: bool,
     added: F32,
-    weight_slopes: F64,
-    head_slopes: F64,
+    edges: I64,
+    slopes: F64,
 ) -> None:
     """Train `sums` and `solved` on each example in turn. The first arguments are those of predict().
 
     added: The evidence of the heads is added to these rows.
-    weight_slopes, head_slopes: The derivatives of the labels' log likelihood by the logarithms of the prior
-        variances are added to these arrays, float64[fields] and float64[fields, d].
+    edges: The bounds of the parts of a head. The weights of a part have one prior variance.
+    slopes: float64[priors, 2], for the fields of the weights and then for the parts of each field of heads.
+        Accumulates the log likelihood's derivative and Fisher information for the variance's logarithm.
     """
     n, d = contexts.shape
     for e in range(n):
@@ -237,18 +246,22 @@ def learn(
             error, curvature = shrink, 0.0
             limit = _LARGEST_CORRECTED / shrink + variance * shrink * chance
             by_variance += shrink * chance
-        power = importance[e] / (1 + (importance[e] - 1) * curvature * variance)
+        power = min(importance[e], _MOST_PRECISION / max(curvature, 1e-6))
+        power /= 1 + (power - 1) * curvature * variance
         room = max(limit - (mean if error > 0 else -mean), 0.0) / variance
         error, curvature = min(max(power * error, -room), room), power * curvature
-        curvature = min(curvature, 0.999 / variance)
         context, k = contexts[e], 0
         for f in range(len(heads.own)):
             for at in range(heads.offsets[f * n + e], heads.offsets[f * n + e + 1]):
                 head, row, gain = solved[heads.rows[at]], added[heads.rows[at]], gains[k]
                 step, ratio, value = error * blocks[_RATIO, k], blocks[_RATIO, k], heads.values[at]
-                for i in range(d):
-                    moved = head[0, i] + by_variance * ratio * gain[i]
-                    head_slopes[f, i] += step * heads.priors[f * d + i] * gain[i] * moved
+                for part in range(len(edges) - 1):
+                    moved, slope = 0.0, slopes[len(weights.own) + f * (len(edges) - 1) + part]
+                    for i in range(edges[part], edges[part + 1]):
+                        share = heads.priors[f * d + i] * gain[i]
+                        moved += share * (head[0, i] + by_variance * ratio * gain[i])
+                    slope[0] += step * moved
+                    slope[1] += curvature * moved * moved
                 scale, begin = value / (1 - curvature * blocks[_VARIANCE, k]), d
                 _add(head[0], np.float32(step), gain)
                 _add(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
@@ -263,7 +276,9 @@ def learn(
                 own, value, prior = sums[weights.rows[at]], weights.values[at], weights.priors[f]
                 step, ratio = error * blocks[_RATIO, k], blocks[_RATIO, k]
                 moved = blocks[_MEAN, k] + by_variance * ratio * blocks[_VARIANCE, k]
-                weight_slopes[f] += step * prior / (prior + max(own[1], 0.0)) * moved
+                moved *= prior / (prior + max(own[1], 0.0))
+                slopes[f, 0] += step * moved
+                slopes[f, 1] += curvature * moved * moved
                 scale = value / (1 - curvature * blocks[_VARIANCE, k])
                 own[0] += scale * (step + curvature * blocks[_MEAN, k])
                 own[1] += scale * value * curvature
