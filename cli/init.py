@@ -52,6 +52,9 @@ def init(
             metavar="DURATION", help="With --online, how long feedback may take to arrive."
         ),
     ] = "10m",
+    places: Annotated[
+        int, typer.Option(min=1, metavar="N", help="With --online, how many items a request shows.")
+    ] = 1,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the job file.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     positive_if: Annotated[
@@ -147,7 +150,7 @@ def init(
       trilith init ratings.dat --model recommender
       trilith init ratings.dat --label rating --positive-if '>= 5' -o ratings.yaml
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
-      trilith init clicks.csv --label clicked --online && trilith serve job.yaml
+      trilith init clicks.csv --label clicked --online --places 3 && trilith serve job.yaml
     """
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url
@@ -159,6 +162,7 @@ def init(
     from trilith.tools.init.draft import draft_job
     from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
+    from trilith.tools.init.exploration import exploring
     from trilith.tools.init.sample import FormatOptions
 
     if any("=" not in one for one in kind or ()):
@@ -198,6 +202,10 @@ def init(
         draft = job_text.placed(draft, data, output.parent, name)
         if online:
             draft = job_text.closed_loop(draft, name, window, SystemClock().now_us())
+        if "join" in draft.sections:
+            draft = exploring(draft, options, places)
+        elif places > 1:
+            raise InitError("--places needs --online and a label; leave it out")
         text = job_text.job_text(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve(job, source=NoSource())
@@ -229,7 +237,12 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     from rich.text import Text
 
     from trilith.cli.terminal.console import console
-    from trilith.tools.init.job_text import feature_runs, feedback_example, left_out_lines
+    from trilith.tools.init.job_text import (
+        feature_runs,
+        feedback_example,
+        left_out_lines,
+        request_example,
+    )
 
     screen = console()
 
@@ -271,7 +284,10 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     for key in ("repeats", "weights"):
         if key in sections["model"]:
             line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
+    if "bandit" in sections:
+        line("bandit", f"{settings(sections['bandit'])}: {reasons['bandit']}")
     if "join" in sections:
+        line("request", request_example(draft))
         line("feedback", reasons["join"])
     if "events" in sections:
         line("" if "join" in sections else "events", feedback_example(draft))

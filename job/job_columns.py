@@ -46,6 +46,20 @@ def named_columns(job: LoadedJob) -> frozenset[str]:
     return frozenset([*features, *named, *computed])
 
 
+def logged_position(job: LoadedJob) -> dict[str, float | str]:
+    """Return the position column that the job's servers log, with its `in_requests` value, if a feature has one."""
+    if job.settings.serve.impressions is None:
+        return {}
+    from trilith.serving.server.impressions import POSITION
+
+    return {
+        column: value
+        for one in job.settings.features
+        if (value := getattr(one, "in_requests", None)) is not None
+        and (column := getattr(one, "column", None) or one.name) == POSITION
+    }
+
+
 def reject_absent(
     job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
 ) -> NoReturn:

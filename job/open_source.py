@@ -27,7 +27,7 @@ from trilith.ingest.sources.synthetic import (
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
 from trilith.ingest.stream.events import COUNTER
 from trilith.job.document import url_or_path
-from trilith.job.job_columns import reject_absent
+from trilith.job.job_columns import logged_position, reject_absent
 from trilith.job.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.open_events import events_address, events_section
 from trilith.job.open_reader import reader_of, reader_of_job
@@ -121,7 +121,9 @@ def open_source(
         reader = ConstantColumnsReader(reader, wanted)
         live = FollowedFiles(reader, find) if section.follow else None
         files = live.files if live is not None else find()
-        missing, known = missing_columns(files, plain, wanted) if files else ((), ())
+        missing, known = (
+            missing_columns(files, plain, _required(job, wanted)) if files else ((), ())
+        )
     if missing:
         reject_absent(job, missing[0], known, errors)
     if job.settings.train.metrics.group_by and job.settings.explode is None and files:
@@ -129,6 +131,12 @@ def open_source(
     if live is not None:
         return live
     return FileSource(files, _ordered(job, reader, errors), find)
+
+
+def _required(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
+    """Return the columns that files must have. The history of a closed loop may lack the position."""
+    optional = {} if job.settings.stages is None else logged_position(job)
+    return [name for name in wanted if name not in optional]
 
 
 def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
@@ -167,7 +175,7 @@ def _open_table(
             "train again when it has grown",
         )
     known = column_names(table.schema)
-    for name in table.lacking(wanted):
+    for name in table.lacking(_required(job, wanted)):
         reject_absent(job, name, known, errors)
     wanted = [*wanted, *(name for name in also if name in known)]
     time = event_time_of(job, errors)

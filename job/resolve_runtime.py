@@ -13,6 +13,7 @@ from trilith.base.section import as_written
 from trilith.base.units import format_duration
 from trilith.job.defaults import Defaults
 from trilith.job.document import url_or_path
+from trilith.job.job_columns import logged_position
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_access import LAST_PORT, access, host_and_port
 from trilith.job.resolve_examples import heads_of, unique_events
@@ -169,13 +170,10 @@ def _impressions(job: LoadedJob) -> ImpressionSettings | None:
     section, time = job.settings.serve.impressions, job.settings.event_time
     if section is None:
         return None
-    from trilith.serving.server.impressions import POSITION
-
-    held = (one for one in job.settings.features if getattr(one, "in_requests", None) is not None)
     section = replace(
         section,
         has_random_share=job.settings.serve.random_share is not None,
-        ignores_position=POSITION in {getattr(one, "column", None) or one.name for one in held},
+        ignores_position=bool(logged_position(job)),
     )
     join = job.settings.join
     if time is None or job.settings.stages is None or join is None or join.kafka:

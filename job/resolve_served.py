@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import SCORE
-from trilith.job.job_columns import named_columns
+from trilith.job.job_columns import logged_position, named_columns
 from trilith.job.resolve_examples import draws_negatives
 from trilith.job.resolve_streams import reads_examples
 from trilith.model.served_scores import ServedScores
@@ -34,7 +34,8 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     from trilith.serving.server.impressions import MODEL
 
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
-    return ServedScores(SCORE, MODEL, job.name, of_numbers)
+    held = ((name, one) for name, one in logged_position(job).items() if not isinstance(one, str))
+    return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
 
 
 def loop_of(job: LoadedJob) -> LoopSpec | None:

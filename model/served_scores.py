@@ -25,12 +25,15 @@ class ServedScores:
 
     model: The name of this job's model. Scores of other models are ignored.
     of_numbers: Whether the first label is a number. Otherwise, a score must be a probability.
+    assumed: Columns with the value that all served predictions assume, such as position 0. A score does not
+        predict an impression that has another value.
     """
 
     score_column: str
     model_column: str
     model: str
     of_numbers: bool = False
+    assumed: tuple[tuple[str, float], ...] = ()
 
     @property
     def columns(self) -> tuple[str, str]:
@@ -57,4 +60,7 @@ class ServedScores:
         # A client may log no model name. If its scores are on another scale, they are not this model's.
         if (is_valid | np.isnan(scores))[is_unnamed].all():
             is_own |= is_unnamed
+        for name, value in self.assumed:
+            if name in columns.schema.names:
+                is_own &= numbers_of(plain(columns.column(name))).values == value
         return np.where(is_own & is_valid, scores, np.float32(np.nan))

@@ -129,6 +129,7 @@ def test_a_closed_loop_trains_on_feedback(job):
             "--label",
             "cooked",
             "--online",
+            "--places=2",
             *([] if has_history else ["--time", "none"]),
         )
         job = "job.yaml"
@@ -160,6 +161,19 @@ def test_a_closed_loop_trains_on_feedback(job):
             scores(f"r{at}", at_us)
             send_feedback(f"r{at}", at_us + 1_000_000)
         until(lambda: np.subtract(*scores("check", at_us)) > 0.2, "the model prefers new-a")
+
+
+def test_a_closed_loop_logs_shown_items_corrects_for_position_and_explores():
+    def job(*options):
+        usual = ["--label", "cooked", "--online", "--force", "--json"]
+        return json.loads(run("init", RECIPES, *usual, *options).stdout)["job"]
+
+    found = job("--places=3")
+    assert found["bandit"] == {"item": "recipe", "attributes": ["diets", "minutes"]}
+    assert found["serve"]["impressions"] == {"item": "recipe", "top": 3}
+    assert found["features"][-1] == {"name": "position", "kind": "categorical", "in_requests": 0}
+    assert '"places": 3' in Path("job.yaml").read_text()
+    assert job("--model=fm")["serve"]["uncertainty"]
 
 
 def test_a_recommender_trains_on_its_log_and_then_on_events():

@@ -17,6 +17,7 @@ from trilith.job.document import without_variables
 from trilith.serving.server.impressions import ITEM, RESERVED
 from trilith.tools.init.drafter import LeftOut
 from trilith.tools.init.errors import InitError
+from trilith.tools.init.exploration import request_body
 from trilith.tools.init.label import LABELS, is_outcome
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ _NUMBERED = re.compile(r"(.*?)([1-9]\d*|0)")
 _ORDER = (
     ("source", "stages", "event_time", "explode", "label", "missing"),
     ("features",),
-    ("statistics", "model", "train"),
+    ("statistics", "model", "bandit", "train"),
     ("serve", "events", "join"),
     ("store",),
 )
@@ -130,7 +131,6 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     }
     reasons |= {
         "source": "the joined examples",
-        "serve": "log each scored candidate as an impression",
         "events": "impressions, feedback and examples",
     }
     if draft.item is None:
@@ -190,6 +190,12 @@ def _joined_label(given: Label, window: str) -> tuple[dict[str, Any], dict[str, 
     return label, {"window": window}, waits
 
 
+def request_example(draft: Draft) -> str:
+    """Return a command that requests a slate from a closed-loop job with a label."""
+    body = shlex.quote(json.dumps(request_body(draft)))
+    return f"curl {draft.sections['serve']['http']}/v1/predict -d {body}"
+
+
 def feedback_example(draft: Draft) -> str:
     """Return a command that sends feedback to a closed-loop job, or an event to a recommender."""
     if draft.label is None:
@@ -226,6 +232,11 @@ def job_text(draft: Draft, name: str, file: str) -> str:
     lines = [
         f"# Written by `trilith init`. Check the guesses, then run: trilith {command} {_one_line(file)}"
     ]
+    if "join" in draft.sections:
+        lines.append(f"# Request a slate: {_one_line(request_example(draft))}")
+        lines.append(
+            "# Set `places` to the number of items that you show, and show the response's `choices` in order."
+        )
     if "events" in draft.sections:
         what = "an event" if draft.label is None else "feedback"
         lines.append(f"# Send {what}: {_one_line(feedback_example(draft))}")

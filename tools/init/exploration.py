@@ -1,0 +1,116 @@
+"""Make a drafted closed loop log only the shown items, correct for their position, and explore."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow.types as pt
+
+from trilith.job.defaults import BY_EXAMPLE
+from trilith.serving.server.impressions import POSITION
+from trilith.tools.init.columns import Profile
+from trilith.tools.init.features import Feature
+
+if TYPE_CHECKING:
+    from trilith.tools.init.drafter import Draft, Options
+
+# A bandit's crosses and heads expire with the item.
+_ITEM_TTL = "90d"
+# A column describes the item if it varies less than this much within items, relative to all records.
+_WITHIN_ITEMS = 0.1
+_FEWEST_REPEATS = 20
+
+
+def exploring(draft: Draft, options: Options, places: int) -> Draft:
+    """Return a closed loop with a label that shows `places` items. It is a bandit, unless a model was given."""
+    assert draft.label is not None  # noqa: S101  # a recommender logs no impressions
+    sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
+    serve = sections["serve"] = dict(sections["serve"])
+    serve["impressions"] = serve["impressions"] | {"top": places}
+    reasons["serve"] = "add random_share: 0.05 to measure the lift over random"
+    reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
+    features = _with_position(draft, notes)
+    item = next((one for one in features if _column(one) == draft.item), None)
+    is_binary = draft.label.is_binary
+    if is_binary and options.model is None and item and item.entry["kind"] == "categorical":
+        others = (one for one in features if one is not item and "in_requests" not in one.entry)
+        attributes = [one.entry["name"] for one in others if _describes_item(one, draft)]
+        sections["bandit"] = {"item": item.entry["name"]}
+        sections["bandit"] |= {"attributes": attributes} if attributes else {}
+        sections["model"] = {"kind": "logistic"}
+        reasons["model"] = "the bandit adds crosses of the context and the item"
+        reasons["bandit"] = "explore, and learn the best items for each context"
+        expiring = replace(item, entry=item.entry | {"ttl": _ITEM_TTL})
+        features = [expiring if one is item else _ordered(one, draft, options) for one in features]
+    elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:
+        serve["uncertainty"] = True
+        reasons["serve.uncertainty"] = "requests with `places` explore"
+    else:
+        notes.append("this model has no uncertainty estimates, so explore with epsilon_greedy")
+    return replace(draft, sections=sections, reasons=reasons, features=features, notes=notes)
+
+
+def request_body(draft: Draft) -> dict[str, Any]:
+    """Return the outline of a Predict request for a result of exploring()."""
+    serve, item = draft.sections["serve"], draft.item or "COLUMN"
+    body = {
+        "context": {"COLUMN": "VALUE"},
+        "candidates": [{item: "A"}, {item: "B"}],
+        "places": serve["impressions"]["top"],
+    }
+    explores = "bandit" in draft.sections or "uncertainty" in serve
+    return body if explores else body | {"explore": {"epsilon_greedy": {"epsilon": 0.05}}}
+
+
+def _column(feature: Feature) -> str:
+    return str(feature.entry.get("column", feature.entry["name"]))
+
+
+def _with_position(draft: Draft, notes: list[str]) -> list[Feature]:
+    """Return the features with the position that the server logs."""
+    has_history = "stages" in draft.sections
+    for one in (one for one in draft.features if _column(one) == POSITION):
+        if Profile(POSITION, draft.sample.records[POSITION]).numbers is None:
+            notes.append(f"{POSITION} holds no ranks; rename it to correct for position bias")
+            return list(draft.features)
+        if has_history and one.entry.get("in_requests"):
+            notes.append(f"the server counts {POSITION} from 0; make the data do so too")
+    # A position column with another name exists only in the history.
+    kept = (one for one in draft.features if has_history or "in_requests" not in one.entry)
+    entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
+    position = Feature(entry, "logged by the server; corrects for position bias")
+    return [*(one for one in kept if _column(one) != POSITION), position]
+
+
+def _ordered(feature: Feature, draft: Draft, options: Options) -> Feature:
+    """Make a float column with few values numeric, because a bandit generalizes between nearby numbers."""
+    name, records = _column(feature), draft.sample.records
+    is_plain = feature.entry == {"name": name, "kind": "categorical"} and name not in options.kinds
+    if not is_plain or name not in records.schema.names or not pt.is_floating(records[name].type):
+        return feature
+    column = Profile(name, records[name])
+    # pandas stores integer IDs as floats if some are missing.
+    if column.is_id or not column.present.all():
+        return feature
+    return Feature({"name": name, "kind": "numeric"}, "floats")
+
+
+def _describes_item(feature: Feature, draft: Draft) -> bool:
+    name, records = _column(feature), draft.sample.records
+    if draft.label is not None and draft.label.explode:
+        return name in draft.label.explode["columns"]
+    if name not in records.schema.names or draft.item is None:
+        return False
+    column, items = Profile(name, records[name]), Profile(draft.item, records[draft.item]).codes
+    values = column.codes
+    if column.is_typed_list:
+        values = np.unique([str(one) for one in column.lists], return_inverse=True)[1]
+    _, firsts, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)
+    # The number of repeats that would differ from their item's first record by chance.
+    expected = (len(values) - len(firsts)) * (
+        1 - np.sum((np.bincount(values + 1) / len(values)) ** 2)
+    )
+    differing = np.count_nonzero(values != values[firsts][groups])
+    return bool(expected >= _FEWEST_REPEATS and differing < _WITHIN_ITEMS * expected)
