@@ -48,8 +48,8 @@ _VARIANCES = {
 _OF_HEADS, _OF_SHARED_HEAD = (0.01, 0.5, 0.5), (0.5, 0.5, 0.5)
 # The learning rate of the logarithms, and the accumulator at which their steps stop shrinking.
 _RATE, _MOST_INFORMATION = 0.7, 1e4
-# The bounds of the logarithms. A prior that collapsed would end the exploration that could restore it.
-_LOWEST, _HIGHEST = -1.0, 5.0
+# The bounds of the logarithms. Pending fake negatives bias them downward, which would end the exploration.
+_LOWEST, _LOWEST_WITH_FAKES, _HIGHEST = -5.0, -1.0, 5.0
 # Heads round the logarithms to this step, because each change makes replicas solve all heads again.
 _STEP = 0.25
 # The largest share of a row that one batch removes, so that concurrent batches cannot remove all of it.
@@ -153,13 +153,14 @@ class BayesianRegression:
         of_heads = _gradients(heads, added, options.context_size, options.memory)
         numbers, shared = len(dense[WEIGHTS]), len(dense[SHARED_HEADS])
         rows = {self._table: of_weights[:-numbers], HEADS: of_heads[:-shared]}
+        lowest = _LOWEST_WITH_FAKES if options.has_fake_negatives else _LOWEST
         return Gradients(
             {table: rows[table] for table in inputs.lookups},
             {
                 WEIGHTS: of_weights[-numbers:],
                 SHARED_HEADS: of_heads[-shared:],
-                WEIGHT_PRIORS: _prior_steps(slopes[: len(self._own)], dense[WEIGHT_PRIORS]),
-                HEAD_PRIORS: _prior_steps(slopes[len(self._own) :], dense[HEAD_PRIORS]),
+                WEIGHT_PRIORS: _prior_steps(slopes[: len(self._own)], dense[WEIGHT_PRIORS], lowest),
+                HEAD_PRIORS: _prior_steps(slopes[len(self._own) :], dense[HEAD_PRIORS], lowest),
             },
         )
 
@@ -234,7 +235,7 @@ def _gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: flo
     return found.astype(np.float32, copy=False)
 
 
-def _prior_steps(slopes: F64, variable: F32) -> F32:
+def _prior_steps(slopes: F64, variable: F32, lowest: float) -> F32:
     """Return the negated changes of a variable of prior variances.
 
     This is AdaGrad with the Fisher information as its accumulator. Squared gradients would slow the heads'
@@ -242,8 +243,6 @@ def _prior_steps(slopes: F64, variable: F32) -> F32:
     """
     logarithms, known = variable.reshape(-1, 2).T
     steps = np.clip(_RATE * slopes[:, 0] / np.sqrt(1 + known + slopes[:, 1]), -2, 2)
-    steps = np.clip(
-        steps, np.minimum(_LOWEST - logarithms, 0), np.maximum(_HIGHEST - logarithms, 0)
-    )
+    steps = np.clip(steps, np.minimum(lowest - logarithms, 0), np.maximum(_HIGHEST - logarithms, 0))
     found = np.stack([steps, slopes[:, 1] * (known < _MOST_INFORMATION)], axis=1)
     return -found.astype(np.float32).reshape(variable.shape)
