@@ -341,6 +341,7 @@ def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_js
     from trilith.cli.admin.inspection import slots_object
     from trilith.cli.terminal.console import console
     from trilith.cluster.admin.offline.store import OfflineStore
+    from trilith.serving.exploration.uncertainty import own_estimator
 
     if plan.store is None:
         raise NoStoreError("listing a feature's top IDs")
@@ -351,8 +352,10 @@ def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_js
     if as_json:
         typer.echo(json.dumps(slots_object(found), indent=2))
         return
+    # A model with its own uncertainty stores sums of evidence instead of weights.
+    has_weight = (model := plan.make_model()).leading_zeros > 0 and own_estimator(model) is None
     for one in found:
-        console().print(_heaviest_table(one, has_weight=plan.make_model().leading_zeros > 0))
+        console().print(_heaviest_table(one, has_weight=has_weight))
 
 
 def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:

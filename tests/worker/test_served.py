@@ -79,6 +79,14 @@ def test_only_valid_scores_of_the_jobs_own_model_count(tmp_path, logged, expecte
     np.testing.assert_allclose(batch.served, expected + [NAN] * (4 - len(expected)))
 
 
+def test_a_score_counts_only_at_the_position_that_it_assumes(tmp_path):
+    position = {"name": "position", "kind": "categorical", "in_requests": 0}
+    plan = plan_of(tmp_path, features=[ITEM, position], serve={"impressions": {"item": "item"}})
+    records = records_of(score=[0.5] * 4, position=[0, 1, 0, 2])
+    served = plan.examples.assemble(records, np.arange(4)).batch.served
+    np.testing.assert_allclose(served, [0.5, NAN, 0.5, NAN])
+
+
 def test_scores_in_historical_data_are_ignored(tmp_path):
     spans = (Span("history@5/old.csv", 0, 4),)
     found = plan_of(tmp_path).examples.assemble(records_of(score=[0.1] * 4), np.arange(4), spans)
