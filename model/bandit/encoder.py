@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.bandit.options import BanditSection
+    from trilith.model.bandit.settings import BanditSettings
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
 
@@ -39,7 +39,7 @@ class Encoder:
     attributes: The names of the columns of scales(), after the first.
     """
 
-    def __init__(self, layout: FeatureLayout, options: BanditSection) -> None:
+    def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
         size, roles = options.context_size, options.roles
         self._curved = 1 + int(size * _LINEAR_SHARE)
         sizes = [1, self._curved - 1, size - self._curved]
@@ -93,7 +93,7 @@ def offsets_of(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
 
 
 def _directions(
-    layout: FeatureLayout, options: BanditSection, names: Sequence[str], size: int
+    layout: FeatureLayout, options: BanditSettings, names: Sequence[str], size: int
 ) -> F32:
     """Return float32[dense_width, size], with standard normal rows for the named features and zeros otherwise."""
     found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf

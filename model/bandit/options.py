@@ -2,67 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from trilith.base.section import Name, key, section
-from trilith.model.bandit.features import HEADS
-from trilith.model.models.options import ModelOptions
+from trilith.base.section import section
+from trilith.model.bandit.settings import BanditSettings
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from trilith.model.bandit.features import Role
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
 
 
 @section
-class BanditSection(ModelOptions):
+class BanditSection(BanditSettings):
     """A contextual bandit, which learns the best items for each context from the clicks on its own choices."""
 
-    is_linear = True
-    adds_evidence = True
-
-    item: Name = key("Categorical feature whose IDs are the items to choose from.", "article")
-    attributes: tuple[Name, ...] = key(
-        "Features that describe the item, besides those with `attribute_of`. A new item starts from "
-        "what the model knows about its attributes. All other features are the context.",
-        ["brand", "price"],
-        default=(),
-    )
-    context_size: int = key(
-        "Size of the vector that summarizes the context. Each item takes about 2 × size² bytes, so "
-        "lower it for a large catalog.",
-        16,
-        ge=8,
-        le=88,
-        default=64,
-    )
-    memory: float = key(
-        "Approximate number of clicks that each weight remembers. Lower it if tastes change quickly.",
-        200,
-        ge=10,
-        le=100_000,
-        default=2_000,
-    )
-    # The role of each feature and the column of each numeric one, by name.
-    roles: Mapping[str, Role] = field(default_factory=dict)
-    columns: Mapping[str, str] = field(default_factory=dict)
-    # Whether each positive example corrects an earlier negative one.
-    has_fake_negatives: bool = False
-
-    @property
-    def kind(self) -> str:
-        return "bandit"
-
-    def identity(self) -> dict[str, Any]:
-        return {"kind": self.kind, "item": self.item, "context_size": self.context_size}
-
-    def table_widths(self) -> Mapping[str, int]:
-        return {HEADS: self.context_size * (self.context_size + 3) // 2}
-
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
+        # Imported lazily, so that other jobs do not load its kernels.
         from trilith.model.bandit.regression import BayesianRegression
 
         del heads

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64
-    from trilith.model.bandit.options import BanditSection
+    from trilith.model.bandit.settings import BanditSettings
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout, FidField
 
@@ -75,7 +75,7 @@ class BayesianRegression:
 
     row_width = leading_zeros = 2
 
-    def __init__(self, layout: FeatureLayout, options: BanditSection) -> None:
+    def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
         roles, self._options = options.roles, options
         self._encoder = Encoder(layout, options)
         self._ids = [one for one in layout.fields if roles[one.name] not in ("head", "history")]
