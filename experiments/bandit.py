@@ -70,7 +70,9 @@ def find(effort: Effort) -> Finding:
     def selected(names: Collection[str], default: Collection[str]) -> list[str]:
         return [one for one in names if one in effort.only] or list(default)
 
-    parts, agents = selected(_PARTS, _PARTS), selected(AGENTS, AGENTS)
+    # Rare clicks take as long as all other parts together.
+    usual_parts = [one for one in _PARTS if one != "rare" or effort.size != "usual"]
+    parts, agents = selected(_PARTS, usual_parts), selected(AGENTS, AGENTS)
     if "vw" in agents and "vw" not in effort.only and find_spec("vowpalwabbit") is None:
         print("Vowpal Wabbit is left out; pip install '.[experiments]'")
         agents.remove("vw")
@@ -87,7 +89,7 @@ def find(effort: Effort) -> Finding:
         curves[title] = rules.visits, percent_of_oracle(clicks[..., None, :]).mean(axis=1)
     if "coverage" in parts:
         worlds = _available(selected(all_worlds, _ONE_OF_EACH))
-        tables.append(own_log_coverage(worlds, *effort.of((50, 2), (500, 100), (5_000, 200))))
+        tables.append(own_log_coverage(worlds, *effort.of((50, 2), (300, 100), (5_000, 200))))
     if "open-bandit" in parts:
         try:
             tables.append(open_bandit_coverage())
