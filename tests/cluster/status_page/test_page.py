@@ -110,7 +110,7 @@ def asked_for(url: str) -> set[str]:
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of the page of a job that runs in this process, with all parts that a job can have."""
-    text = f"{JOB_TEXT}  standbys: 1\n"
+    text = f"{JOB_TEXT}  standbys: 1\n".replace("\nserve:\n", "\nserve:\n  random_share: 0.5\n")
     folder = tmp_path_factory.mktemp("job")
     plan = resolve(parse_job(text, file="job.yaml", folder=folder), follow=True)
     warm_up(plan)
