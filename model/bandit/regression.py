@@ -170,9 +170,13 @@ class BayesianRegression:
         numbers = np.minimum(np.maximum(batch.dense, -_LARGEST_INPUT), _LARGEST_INPUT)
         values = np.ones((n, len(self._names)), np.float32)
         values[:, 1:] = numbers[:, self._numeric]
-        priors = (np.exp(-dense[WEIGHT_PRIORS][:, 0]) / self._variances).astype(np.float32)
+        priors = (np.exp(-_logarithms(dense[WEIGHT_PRIORS])[:, 0]) / self._variances).astype(
+            np.float32
+        )
         weights = _terms(inputs, self._ids, values, priors, self._own)
-        priors = np.exp(-_STEP * np.rint(dense[HEAD_PRIORS][:, ::2] / _STEP)) / self._head_variances
+        priors = (
+            np.exp(-_STEP * np.rint(_logarithms(dense[HEAD_PRIORS]) / _STEP)) / self._head_variances
+        )
         priors = priors.take(self._encoder.parts, axis=1)
         heads = _terms(inputs, self._headed, self._encoder.scales(numbers), priors, self._own_heads)
         parts = _head_rows(inputs)
@@ -233,6 +237,12 @@ def _gradients(rows: F32 | F64, added: F32 | F64, precision_at: int, memory: flo
     gained = added[:, precision_at, None]
     found = (rows + added) * np.minimum(gained / (gained + memory), _MOST_FADED) - added
     return found.astype(np.float32, copy=False)
+
+
+def _logarithms(variable: F32) -> F32:
+    """Return the logarithms of prior variances within their bounds, which concurrent steps can overshoot."""
+    found: F32 = np.minimum(np.maximum(variable[:, ::2], _LOWEST), _HIGHEST)
+    return found
 
 
 def _prior_steps(slopes: F64, variable: F32, lowest: float) -> F32:

@@ -14,6 +14,9 @@ from trilith.api.model_keys import job_of
 from trilith.job.errors import JobFileError
 from trilith.job.open_source import NoSource
 from trilith.job.planner import resolve
+from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
+from trilith.model.lookup import LookupBuilder
+from trilith.serving.predict.query import Query
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 
@@ -145,6 +148,19 @@ def test_several_workers_train_a_model_as_good_as_one(tmp_path):
         job.train()
         errors.append(np.mean((job.model.predict(log) - click) ** 2))
     assert errors[1] < 1.05 * errors[0]
+
+
+def test_priors_that_concurrent_workers_pushed_past_their_bounds_act_as_the_bounds():
+    predictor = (
+        trilith.Model(label="click", bandit=BANDIT).fit(visits(100))._fitted.engine.predictor
+    )
+    batch = predictor.batch_of(Query(pa.record_batch(visits(5)), pa.record_batch({"no": [0]}), 0))
+    inputs, _ = predictor.inputs(batch, LookupBuilder(predictor.spec.tables))
+    logits = []
+    for logarithm in 5, 30:
+        inputs.dense[WEIGHT_PRIORS][:] = inputs.dense[HEAD_PRIORS][:] = logarithm
+        logits.append(predictor.make_model().forward(inputs))
+    np.testing.assert_array_equal(*logits)
 
 
 def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
