@@ -65,6 +65,12 @@ def _likely_cause(
     is_pipelined = not in_one_process and plan.cluster.staleness > 1
     if is_pipelined and in_flight > examples * _LARGE_DELAY_SHARE:
         return f"gradients are {skew.gradient_delay:.0f} batches old; lower cluster.staleness"
+    has_corrections = train.metrics.loop is not None and train.metrics.loop.pending_s
+    if has_corrections and (recent.calibration or 0) > 1 + _MISCALIBRATED:
+        return (
+            "the loss includes negatives that later clicks corrected, which inflates it if clicks are "
+            "frequent; judge the loop by its lift (serve.random_share)"
+        )
     if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
         return (
             f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "

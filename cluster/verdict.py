@@ -94,6 +94,9 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
     good, text = judge_loop(metrics.earnings)
     if good is False and model.good:
         return Verdict(False, text)
+    if model.good is False and metrics.earnings.spec.pending_s:
+        note = "The loss includes negatives that later clicks corrected, so it does not decide the rating."
+        return Verdict(good, f"{text} Predictions: {model.text} {note}")
     if model.good is False:
         good = None if good else False
     return Verdict(good, f"{text} Predictions: {model.text}")

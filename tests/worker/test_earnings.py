@@ -287,3 +287,13 @@ def test_historical_data_is_not_counted_as_the_loops_traffic(tmp_path):
         loop.wait_for(N + 2)
         until(lambda: loop.metrics.totals().examples == N + 2, "the metrics are reported")
         assert loop.metrics.earnings.total().requests == 1
+
+
+@pytest.mark.parametrize(("pending_s", "good"), [(0, None), (600, True)])
+def test_a_loss_that_includes_fake_negatives_does_not_outweigh_a_lift(pending_s, good):
+    metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", pending_s)))
+    metrics.update(np.float32([0.9, 0.9]), np.float32([0, 1]), np.full(2, START))
+    is_random = np.arange(N) % 2
+    clicks = np.random.default_rng(1).random(N) < np.where(is_random, 0.2, 0.9)
+    metrics.earnings.update([log_of(slates(7, 0.2), clicks[:, None], served_randomly=is_random)])
+    assert verdict_on(metrics).good is good
