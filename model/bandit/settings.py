@@ -32,7 +32,8 @@ class BanditSettings(ModelOptions):
         default=64,
     )
     memory: float = key(
-        "Approximate number of clicks that each weight remembers. Lower it if tastes change quickly.",
+        "Approximate number of clicks that each weight remembers, but at least those of 32 batches. Lower it "
+        "if tastes change quickly.",
         200,
         ge=10,
         le=100_000,

@@ -178,7 +178,7 @@ class Model:
         context: The features that all candidates share. Extra columns are ignored, as in the candidates.
         candidates: A list of records, a dict of columns or a DataFrame.
         places: The number of candidates to show. The default is that of `explore`, or else 1.
-        request_id: Seeds the random draws. Without it, each call draws anew.
+        request_id: Seeds the random draws. Without it, each call uses a new random seed.
         explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models
             choose their best predictions.
 
