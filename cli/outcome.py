@@ -11,7 +11,7 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.cli.terminal.console import console
 from trilith.cluster.errors import RunError
-from trilith.cluster.loop_diagnosis import loop_figures
+from trilith.cluster.loop_figures import loop_figures
 from trilith.cluster.verdict import (
     HEADINGS,
     label_row,

@@ -22,7 +22,7 @@ from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
-from trilith.cluster.loop_diagnosis import loop_figures
+from trilith.cluster.loop_figures import loop_figures
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

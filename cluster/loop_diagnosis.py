@@ -1,15 +1,12 @@
-"""Describe what a closed loop earns, and detect a loop that has collapsed or is no better than random."""
+"""Rate a closed loop, and detect one that has collapsed or is no better than random."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting
 from trilith.worker.metrics.traffic import DEPTHS, EXPLORED, POSITIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from trilith.worker.metrics.earnings import Earnings
     from trilith.worker.metrics.traffic import Lift, Traffic
 
@@ -98,29 +95,6 @@ def _unshown(recent: Traffic, least_clicks: int) -> str | None:
         f"Most logged candidates seem never to be shown: {clicks[last]:,.0f} of {clicks[-1]:,.0f} clicks "
         f"are in the first {top}, but only {logged[last] / logged[-1]:.0%} of the impressions"
     )
-
-
-def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
-    """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
-    found = []
-    for name, style in (
-        ("clicks_per_request", "#.3g"),
-        ("top_item_share", ".0%"),
-        ("effective_items", ",.1f"),
-    ):
-        if f"loop_{name}" in metrics:
-            recent, total = (
-                formatting.UNKNOWN if value is None else format(value, style)
-                for value in (metrics[f"loop_recent_{name}"], metrics[f"loop_{name}"])
-            )
-            found.append((name.replace("_", " "), recent, f"recently; {total} overall"))
-    if (lift := metrics.get("loop_lift")) is not None:
-        low, high = metrics["loop_lift_low"], metrics["loop_lift_high"]
-        note = f"overall; 95% interval {low:+.0%} to {high:+.0%}"
-        found.append(("lift over random", f"{lift:+.0%}", note))
-    elif "loop_lift" in metrics:
-        found.append(("lift over random", formatting.UNKNOWN, "needs more random traffic"))
-    return found
 
 
 def judge_loop(earnings: Earnings) -> tuple[bool | None, str]:

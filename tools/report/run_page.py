@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.loop_diagnosis import loop_figures
+from trilith.cluster.loop_figures import loop_figures
 from trilith.cluster.verdict import (
     CAPTION,
     HEADINGS,
