@@ -1,24 +1,21 @@
-"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (ADR 0088).
-
-A scalar parameter, the handle, represents the table to PyTorch. Its gradient is the L2 norm of the table's
-accumulated gradient. If PyTorch scales or clears that norm, the table's gradient is scaled or cleared too.
-"""
+"""Accumulate a table's gradients, and apply them when a PyTorch optimizer steps (ADR 0088)."""
 
 from __future__ import annotations
 
-import math
+import functools
+import inspect
 import warnings
-import weakref
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from trilith.base.errors import NonFiniteGradientError
-from trilith.ps.gradients import GRADIENT_LIMIT, check_gradient
+from trilith.base.errors import SpecError
+from trilith.ps.gradients import check_gradient
 from trilith.ps.table.arrays import for_kernel
-from trilith.torch.hinted import Total, summed
+from trilith.torch.hinted import Total, merged, summed
 from trilith.torch.optimizers import matching_optimizer, usable_rate
 
 if TYPE_CHECKING:
@@ -27,23 +24,32 @@ if TYPE_CHECKING:
     from trilith.torch.ids import Ids
     from trilith.torch.storage import Storage
 
+    # The gradient of one lookup: uint64[n] keys, which may repeat, row hints, float32[n, dim] and string IDs.
+    _Occurrences = tuple[U64, I64, F32, dict[int, str]]
+    _Step = tuple[Total, Optimizer, float, float]  # ends with the l2 and shrink of the weight decay
+
 # Warn about a table that was never updated after this many backward passes, or after this many of them were
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
 _MOST_PASSES = 256
 _MOST_MISSED_STEPS = 8
+_MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a typical step
 
-# The accumulator of each handle, by the handle's id().
-_accumulators: weakref.WeakValueDictionary[int, Accumulator] = weakref.WeakValueDictionary()
 _optimizer_steps = 0
+_warn = functools.partial(warnings.warn, stacklevel=3)
 
 
-class _Occurrences(NamedTuple):
-    """The gradient of one lookup: uint64[n] keys, which may repeat, their row hints, and float32[n, dim]."""
+def unsupported(operation: str) -> SpecError:
+    return SpecError(
+        f"a trilith.torch embedding grows, so it does not support {operation}. To average weights, "
+        "use lerp_ or copy_ between the parameters of two models, or give AveragedModel a "
+        "multi_avg_fn. To regularize them, use weight_decay. Otherwise, use export() and assign()"
+    )
 
-    keys: U64
-    hints: I64
-    grads: F32
-    strings: dict[int, str]
+
+class _NoGradient(torch.Tensor):
+    @classmethod
+    def __torch_function__(cls, *_: Any, **__: Any) -> Any:
+        raise SpecError("trilith.torch does not support torch.autograd.grad(); call backward()")
 
 
 class Accumulator:
@@ -51,7 +57,8 @@ class Accumulator:
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
-        self.handle: torch.Tensor | None = None
+        self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
+        self.hooks: OrderedDict[int, Any] = OrderedDict()
         # The lookups of the running backward pass, with None for those in eval() mode. They move to
         # _finished when the pass reaches the handle. torch.autograd.grad() stops there, and backward() goes on
         # to add them to _total.
@@ -59,97 +66,77 @@ class Accumulator:
         self._finished: list[_Occurrences | None] = []
         self._total: Total | None = None
         self._strings: dict[int, str] = {}
-        self._norm = 0.0
-        self._bound = math.inf  # on the total's elements; _norm is clamped to the handle's dtype
-        self._dropped_in_eval = False
+        self.copies: torch.Tensor | None = None  # shares its version counter with watched() tensors
+        self._dropped_in_eval = self._was_nonzero = False
         self._expects_first_step = True
         self._passes = self._missed_steps = self._last_optimizer_step = 0
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Accumulator, (self.storage,)
 
-    def track(
-        self,
-        handle: torch.Tensor,
-        ids: Ids,
-        hints: I64,
-        kept: Bool | None,
-        rows: torch.Tensor,
-        training: bool,
-    ) -> torch.Tensor:
-        """Connect the rows of a lookup to autograd. kept: A mask of the IDs that are not padding."""
-        if handle is not self.handle:
-            self._attach(handle)
-        tracked: torch.Tensor = _Lookup.apply(  # type: ignore[no-untyped-call]
-            handle, (self, ids if training else None, hints, kept, rows)
-        )
-        return tracked
+    @torch.inference_mode(False)
+    def watched(self, copy: torch.Tensor) -> torch.Tensor:
+        """Return a copy of the table's data as a tensor whose modification check_copies() detects."""
+        if self.copies is None:
+            self.copies = torch.zeros((), device="cpu")
+        tensor = self.copies.detach()
+        tensor.data = copy.clone() if copy.is_inference() else copy
+        return tensor
 
-    def _attach(self, handle: torch.Tensor) -> None:
-        """Register the hooks of a handle. Copying or replacing a parameter drops its hooks."""
-        distributed = torch.distributed
-        if (
-            distributed.is_available()
-            and distributed.is_initialized()
-            and distributed.get_world_size() > 1
-        ):
-            warnings.warn(
-                "trilith.torch embeddings are not synchronized between processes; keep them out of "
-                "DistributedDataParallel and FSDP, or train with a Trilith job",
-                stacklevel=2,
-            )
-        _accumulators.pop(id(self.handle), None)
-        key = id(handle)
-        self.handle, _accumulators[key] = handle, self
+    def check_copies(self) -> None:
+        if self.copies is not None and self.copies._version:  # noqa: SLF001
+            self.copies = None
+            raise unsupported("the earlier in-place change to its state_dict() or to a view")
 
-        def before(_: torch.Tensor) -> None:
-            if (accumulator := _accumulators.get(key)) is not None:
-                accumulator.finish_pass()
-
-        def after(_: torch.Tensor) -> None:
-            if (accumulator := _accumulators.get(key)) is not None:
-                accumulator.accumulate()
-
-        handle.register_hook(before)  # type: ignore[no-untyped-call]
-        handle.register_post_accumulate_grad_hook(after)  # type: ignore[no-untyped-call]
+    def replace(self, grad: torch.Tensor | None) -> None:
+        fits = grad is not None and self.grad is not None and grad.shape == self.grad.shape
+        if not fits and grad is not None and grad.any():
+            raise unsupported("assigning a gradient of other IDs than those of backward()")
+        self.grad = grad if fits else None
 
     def add(self, ids: Ids | None, hints: I64, kept: Bool | None, grad: torch.Tensor) -> None:
         """Record the gradient of one lookup. ids: None in eval() mode."""
         if ids is None:
             self._running.append(None)
             return
-        if grad.dtype != torch.float32:
-            grad = grad.to("cpu", torch.float32)
-        grads = grad.numpy(force=True).reshape(-1, grad.shape[-1])
-        keys = ids.keys
+        keys, grads = ids.keys, _rows(grad)
         if kept is not None:
             keys, hints, grads = keys[kept], hints[kept], grads[kept]
-        self._running.append(_Occurrences(keys, hints, for_kernel(grads), ids.strings))
+        self._running.append((keys, hints, grads, ids.strings))
 
-    def finish_pass(self) -> None:
+    def finish_pass(self, grad: torch.Tensor) -> torch.Tensor:
         self._finished, self._running = self._running, []
-        self._follow_handle()
+        if grad:  # lookups pass zero
+            raise unsupported("a loss that uses its parameter, such as a weight penalty")
+        return grad.as_subclass(_NoGradient)
 
-    def accumulate(self) -> None:
-        """Add the finished backward pass to the total, and set the handle's gradient to its norm."""
+    def accumulate(self, handle: torch.Tensor) -> None:
+        """Add the finished backward pass to the gradient, and drop autograd's scalar."""
+        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001
+            device, handle._grad = handle.device, None  # noqa: SLF001
+        self._read_grad()
         lookups = [one for one in self._finished if one is not None]
         self._dropped_in_eval |= len(lookups) < len(self._finished)
         self._finished = []
-        if lookups:
-            self._total = self._summed(lookups)
-            for one in lookups:
-                self._strings.update(one.strings)
-        handle = self.handle
-        if handle is None or self._total is None:
-            self._clear()
+        if not lookups:
             return
-        norm = self._bound = math.sqrt(np.vdot(self._total.grads, self._total.grads))
-        if math.isfinite(norm):  # keep it finite and distinct from a cleared gradient
-            limits = torch.finfo(handle.dtype)
-            norm = min(max(norm, limits.tiny), limits.max)
-        handle.grad = torch.full_like(handle, norm)
-        self._norm = float(handle.grad)
+        total = self._aligned(summed([one[:3] for one in lookups]))
+        for hook in list(self.hooks.values()):
+            if (changed := hook(torch.from_numpy(total.grads))) is not None:
+                total.grads[:] = _rows(changed)
+        if self._total is not None:
+            total = self._aligned(merged(self._total, total))
+        for *_, strings in lookups:
+            self._strings.update(strings)
+        self._total, self._was_nonzero = total, _is_nonzero(total.grads)
+        self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
         if self._expects_first_step:
+            group = torch.distributed
+            if group.is_available() and group.is_initialized() and group.get_world_size() > 1:
+                _warn(
+                    "trilith.torch embeddings are not synchronized between processes; keep them out of "
+                    "DistributedDataParallel and FSDP, or train with a Trilith job"
+                )
             self._missed_steps += self._passes > 0 and self._last_optimizer_step != _optimizer_steps
             self._passes, self._last_optimizer_step = self._passes + 1, _optimizer_steps
             if self._passes >= _MOST_PASSES or self._missed_steps >= _MOST_MISSED_STEPS:
@@ -159,84 +146,70 @@ class Accumulator:
         """Warn once if the table has received gradients, but no optimizer has ever applied one."""
         if self._expects_first_step and self._passes:
             self._expects_first_step = False
-            warnings.warn(
+            _warn(
                 "a trilith.torch embedding has received gradients, but has never been updated; pass "
                 "its parameters() to your optimizer and call optimizer.step(), or freeze it with "
-                "requires_grad_(False)",
-                stacklevel=3,
+                "requires_grad_(False)"
             )
 
-    def _summed(self, lookups: list[_Occurrences]) -> Total:
-        """Return the total plus the gradients of these lookups, with one row for each key."""
-        before = self._total
-        parts = [one[:3] for one in lookups]
-        if before is not None:
-            parts.insert(0, before[:3])
-        total = summed(parts)
-        if before is not None:  # its keys keep their positions, and were counted once each
-            total.counts[: before.keys.size] += before.counts - 1
-        return total
+    def _aligned(self, total: Total) -> Total:
+        """Order the rows like those of the parameter, if their number allows code to combine the two."""
+        order = np.argsort(total.keys) if total.keys.size == len(self.storage.table) else None
+        return total if order is None else Total._make(column[order] for column in total)
 
-    def _follow_handle(self) -> None:
-        """Apply to the total what zero_grad(), clipping or unscaling did to the handle's gradient."""
-        grad = None if self.handle is None else self.handle.grad
-        norm = 0.0 if grad is None else float(grad)
-        if self._total is None or norm == 0.0:
-            self._total, self._strings = None, {}
-        elif norm != self._norm:
-            self._total = _scaled(self._total, norm / self._norm)
-            self._norm, self._bound = norm, math.inf
+    def _read_grad(self) -> None:
+        """Apply to the total what zero_grad(), clipping or other code did to `grad`."""
+        if (total := self._total) is not None and total.keys.size:
+            grads = None if self.grad is None else _rows(self.grad).reshape(total.grads.shape)
+            if grads is None or (self._was_nonzero and not _is_nonzero(grads)):
+                self.grad, self._total, self._strings = None, None, {}
+            else:
+                self._total = Total(total.keys, total.hints, grads, total.counts)
 
-    def _clear(self) -> None:
-        self._total, self._strings, self._running = None, {}, []
-        if self.handle is not None:
-            self.handle.grad = None
-
-    def prepare_step(
-        self, source: torch.optim.Optimizer, group: dict[str, Any]
-    ) -> tuple[Total, Optimizer] | None:
+    def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
-        self._follow_handle()
+        self._read_grad()
         total, storage = self._total, self.storage
         dropped, self._dropped_in_eval = self._dropped_in_eval, False
         if total is None and dropped:
-            warnings.warn(
+            _warn(
                 "a trilith.torch embedding is not updated in eval() mode; call train(), or freeze it "
-                "with requires_grad_(False)",
-                stacklevel=2,
+                "with requires_grad_(False)"
             )
         # GradScaler leaves it to fused optimizers to skip the step and to unscale the gradients.
         if total is None or getattr(source, "found_inf", False):
             return None
         self._expects_first_step = False
-        loss_scale = getattr(source, "grad_scale", None)
-        factor = 1.0 if loss_scale is None else 1.0 / float(loss_scale)
-        if group.get("maximize"):
-            factor = -factor
+        sign = -1.0 if group.get("maximize") else 1.0
+        factor = sign / float(getattr(source, "grad_scale", None) or 1.0)
         if factor != 1.0:
-            total = _scaled(total, factor)
-        if not math.isfinite(self._norm):
-            raise NonFiniteGradientError("a trilith.torch embedding", GRADIENT_LIMIT)
-        # No element exceeds the norm, so most steps need no scan. The margin covers rounding.
-        if abs(factor) != 1.0 or not self._bound < GRADIENT_LIMIT / 2:
-            check_gradient("a trilith.torch embedding", total.grads)
+            total = total._replace(grads=_rows(torch.from_numpy(total.grads) * factor))
+        check_gradient("a trilith.torch embedding", total.grads)
         storage.check_room(total.keys)
         lr = float(group["lr"] if storage.lr is None else storage.lr)
+        decay = float(group.get("weight_decay") or 0.0)
+        if decay and (storage.optimizer or len(storage.table) > _MOST_DECAYED_ROWS):
+            effect = "is ignored because of optimizer=" if storage.optimizer else "slows every step"
+            _warn(
+                f"the weight decay of a trilith.torch embedding {effect}; put its parameters() in "
+                "a parameter group with weight_decay=0"
+            )
         if storage.optimizer is not None:
-            return total, storage.optimizer.with_learning_rate(usable_rate(lr))
+            return total, storage.optimizer.with_learning_rate(usable_rate(lr)), 0.0, 0.0
         optimizer = matching_optimizer(source, group, lr, storage.steps + 1)
         if optimizer.kind != storage.table.spec.optimizer.kind:
             optimizer = matching_optimizer(source, group, lr, 1)
-        return total, optimizer
+        l2, shrink = (0.0, lr * decay) if group.get("decoupled_weight_decay") else (decay, 0.0)
+        return total, optimizer, l2, shrink
 
-    def step(self, prepared: tuple[Total, Optimizer] | None) -> None:
+    def step(self, prepared: _Step | None) -> None:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
         if prepared is not None:
-            self.storage.step(prepared[0], self._strings, prepared[1])
-        self._clear()
+            self.storage.step(self._strings, *prepared)
+        self.grad, self._total, self._strings, self._running = None, None, {}, []
 
 
-class _Lookup(torch.autograd.Function):
+class Lookup(torch.autograd.Function):
     """Makes looked-up rows depend on the handle, and passes their gradient to the accumulator."""
 
     @staticmethod
@@ -251,52 +224,65 @@ class _Lookup(torch.autograd.Function):
         return ctx.zero, None
 
 
-def _scaled(gradients: Total, factor: float) -> Total:
-    with np.errstate(all="ignore"):  # the step reports non-finite gradients
-        return gradients._replace(grads=gradients.grads * np.float32(factor))
+def _rows(grad: torch.Tensor) -> F32:
+    return for_kernel(grad.float().numpy(force=True).reshape(-1, grad.shape[-1]))
 
 
-def _step_tables(optimizer: torch.optim.Optimizer) -> None:
-    """Update all tables whose handles an optimizer holds, or none if one of them raises an error."""
-    steps = [
-        (accumulator, accumulator.prepare_step(optimizer, group))
-        for accumulator, group in _accumulators_of(optimizer)
-    ]
-    for accumulator, prepared in steps:
-        accumulator.step(prepared)
+def _is_nonzero(grads: F32) -> bool:
+    return bool(np.count_nonzero(grads[:1]) or grads.any())
 
 
-def _accumulators_of(optimizer: torch.optim.Optimizer) -> list[tuple[Accumulator, dict[str, Any]]]:
-    found = {
-        accumulator: group
-        for group in optimizer.param_groups
-        for parameter in group["params"]
-        if (accumulator := _accumulators.get(id(parameter))) is not None
-    }
-    return list(found.items())
+def _tables(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
+    pairs = ((one, group) for group in optimizer.param_groups for one in group["params"])
+    return {one.table_gradient: group for one, group in pairs if hasattr(one, "table_gradient")}
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _before_step(
-    optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Update the tables before the other parameters, but after the step's closure if it has one."""
+def _schedule_step(optimizer: Any, *_: Any) -> None:
+    """Make _before_step() run after the optimizer's hooks, or when its subclass calls super().step()."""
     global _optimizer_steps  # noqa: PLW0603
     _optimizer_steps += 1
-    is_positional = len(args) > 1
-    closure = args[1] if is_positional else kwargs.get("closure")
-    if not callable(closure):
-        _step_tables(optimizer)
-        return None
+    if _tables(optimizer) and not _steps_in_base_class(optimizer.__class__):
+        hooks = optimizer._optimizer_step_pre_hooks  # noqa: SLF001
+        hooks[__name__] = hooks.pop(__name__, _before_step)
 
-    def closure_then_step(*closure_args: Any, **closure_kwargs: Any) -> Any:
-        loss = closure(*closure_args, **closure_kwargs)
-        _step_tables(optimizer)
+
+@functools.cache
+def _steps_in_base_class(kind: Any) -> bool:
+    """If a class overrides the step of a built-in optimizer, make that step update the class's tables."""
+    base = next(one for one in kind.__mro__ if one.__module__.startswith("torch.optim."))
+    if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
+        return False
+
+    @functools.wraps(inner := base.step)
+    def step(*args: Any, **kwargs: Any) -> Any:
+        if type(args[0]) is kind:
+            args, kwargs = _before_step(args[0], args, kwargs)
+        return inner(*args, **kwargs)
+
+    base.step = step
+    return True
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Update the tables before the other parameters, but after the step's closure if it has one."""
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+
+    def step(*closure_args: Any, **closure_kwargs: Any) -> Any:
+        loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
+        # Validate all tables before changing one.
+        steps = {one: one.prepare_step(optimizer, g) for one, g in _tables(optimizer).items()}
+        for accumulator, prepared in steps.items():
+            accumulator.step(prepared)
         return loss
 
-    if is_positional:
-        return (args[0], closure_then_step, *args[2:]), kwargs
-    return args, {**kwargs, "closure": closure_then_step}
+    if not callable(closure):
+        step()
+        return args, kwargs
+    if len(args) > 1:
+        return (args[0], step, *args[2:]), kwargs
+    return args, {**kwargs, "closure": step}
 
 
-register_optimizer_step_pre_hook(_before_step)
+register_optimizer_step_pre_hook(_schedule_step)

@@ -60,6 +60,30 @@ def summed(parts: Sequence[tuple[U64, I64, F32]]) -> Total:
     return Total(unique[:u], first_hints[:u], sums[:u], counts[:u])
 
 
+def merged(first: Total, second: Total) -> Total:
+    """Return the sum of two totals."""
+    counts = summed([(*one[:2], one.counts[:, None].astype(np.float32)) for one in (first, second)])
+    return summed([first[:3], second[:3]])._replace(counts=counts.grads[:, 0].astype(np.uint32))
+
+
+def push_with_decay(table: Table, total: Total, l2: float, shrink: float) -> int:
+    """Step all rows, adding l2 * weights to the gradient and subtracting shrink * weights afterward."""
+    if not (l2 or shrink):
+        return push(table, total)
+    at, arrays, stored = table.rows.layout, table.rows.arrays, table.export().fids
+    weights, hints = pull(table, stored)
+    dense = merged(total, Total(stored, hints, 0 * weights, np.zeros(stored.size, np.uint32)))
+    weights = pull(table, dense.keys)[0]
+    idle = dense.hints[total.keys.size :] * at.stride + at.last_seen_at
+    last_seen = arrays.meta[idle]
+    created = push(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
+    arrays.meta[idle] = last_seen  # decay does not postpone expiry
+    hints = pull(table, dense.keys)[1]
+    rows = arrays.words[: table.rows.used * at.stride].reshape(-1, at.stride)
+    rows[hints[hints >= 0], at.weights_at : at.state_at] -= shrink * weights[hints >= 0]
+    return created
+
+
 def push(table: Table, total: Total) -> int:
     """Apply a step like table.push() at the table's current time. Return the number of rows created."""
     keys, hints, grads, counts = total

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Literal, Never, Self
 import numpy as np
 import torch
 from torch import nn
+from torch._C import DisableTorchFunctionSubclass
 from torch.nn import functional
 
 from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
 from trilith.torch import hinted
-from trilith.torch.gradients import Accumulator
+from trilith.torch.gradients import Accumulator, Lookup, unsupported
+from trilith.torch.handle import bind
 from trilith.torch.ids import common_type, parse_ids
 from trilith.torch.optimizers import named_optimizer
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
@@ -75,12 +77,22 @@ class _TableModule(nn.Module):
         if padding_idx is not None and self._padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
         named, own_lr = (None, None) if optimizer is None else named_optimizer(optimizer)
-        self._storage = Storage(settings, named, own_lr, self._padding.id_type)
+        self._storage = Storage(settings, named, self._padding.id_type)
         self._accumulator = Accumulator(self._storage)
-        if lr is not None:
-            self.lr = lr
+        self.lr = own_lr if lr is None else lr
         # The parameter through which optimizers find the table. It also holds the output's dtype and device.
         self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
+        bind(self.handle, self._accumulator)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        bind(self.handle, self._accumulator)
+
+    def _apply(self, fn: Any, recurse: bool = True) -> Self:
+        with DisableTorchFunctionSubclass():
+            super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
+        bind(self.handle, self._accumulator)
+        return self
 
     @property
     def embedding_dim(self) -> int:
@@ -102,6 +114,8 @@ class _TableModule(nn.Module):
         if lr is not None and not 0.0 <= lr < math.inf:
             raise SpecError(f"lr is {lr!r}; set it to 0 or more, or to None")
         self._storage.lr = None if lr is None else float(lr)
+        if self._storage.first_lr is None:
+            self._storage.first_lr = self._storage.lr
 
     def __len__(self) -> int:
         """Return the number of IDs that have an unexpired embedding."""
@@ -187,37 +201,37 @@ class _TableModule(nn.Module):
         weights, hints = hinted.pull(self._storage.table, ids.keys)
         if kept is not None:
             weights[~kept] = 0.0
-        handle = self.handle
+        handle, accumulator = self.handle, self._accumulator
+        accumulator.check_copies()
+        if getattr(handle, "table_gradient", None) is not accumulator:
+            raise unsupported("replacing its parameter")
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
-        if not handle.is_cpu or handle.dtype != torch.float32:
-            rows = rows.to(handle.device, handle.dtype)
-        if not (handle.requires_grad and torch.is_grad_enabled()):
-            return rows
-        if self.training:
-            self._storage.id_type = ids.id_type
-        return self._accumulator.track(handle, ids, hints, kept, rows, self.training)
+        with DisableTorchFunctionSubclass():
+            if not handle.is_cpu or handle.dtype != torch.float32:
+                rows = rows.to(handle.device, handle.dtype)
+            if not (handle.requires_grad and torch.is_grad_enabled()):
+                return rows
+            if self.training:
+                self._storage.id_type = ids.id_type
+            lookup = accumulator, ids if self.training else None, hints, kept, rows
+            return Lookup.apply(handle, lookup)  # type: ignore[no-untyped-call, no-any-return]
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         self._accumulator.warn_if_never_stepped()
-        super()._save_to_state_dict(destination, prefix, keep_vars)
+        self._accumulator.check_copies()
+        with DisableTorchFunctionSubclass():
+            super()._save_to_state_dict(destination, prefix, keep_vars)
         for key, array in self._storage.state().items():
-            destination[prefix + key] = torch.from_numpy(array)
+            destination[prefix + key] = self._accumulator.watched(torch.from_numpy(array))
 
-    def _load_from_state_dict(
-        self,
-        state_dict: dict[str, Any],
-        prefix: str,
-        local_metadata: dict[str, Any],
-        strict: bool,
-        missing_keys: list[str],
-        unexpected_keys: list[str],
-        error_msgs: list[str],
-    ) -> None:
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *rest: Any) -> None:
+        _, _, missing_keys, _, error_msgs = rest
         own = [prefix + key for key in STATE_KEYS]
         others = {key: value for key, value in state_dict.items() if key not in own}
-        super()._load_from_state_dict(
-            others, prefix, local_metadata, strict, missing_keys, unexpected_keys, error_msgs
-        )
+        with DisableTorchFunctionSubclass():
+            super()._load_from_state_dict(others, prefix, *rest)
+        bind(self.handle, self._accumulator)
+        self._accumulator.copies = None
         if missing := [key for key in own if key not in state_dict]:
             missing_keys.extend(missing)
             return

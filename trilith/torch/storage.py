@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -76,16 +77,14 @@ class Storage:
     steps: The number of steps since the optimizer state was created.
     """
 
+    first_lr: float | None = None  # the first fixed learning rate
+
     def __init__(
-        self,
-        settings: Settings,
-        optimizer: Optimizer | None,
-        lr: float | None,
-        id_type: IdType | None,
+        self, settings: Settings, optimizer: Optimizer | None, id_type: IdType | None
     ) -> None:
         self.settings = settings
         self.optimizer = optimizer
-        self.lr = lr
+        self.lr: float | None = None
         self.id_type = id_type
         self.table = settings.new_table(optimizer or Sgd())
         self.steps = 0
@@ -117,14 +116,16 @@ class Storage:
             error.args = (f"the embedding is full at {error.capacity_rows:,} IDs; {advice}",)
             raise
 
-    def step(self, total: hinted.Total, strings: dict[int, str], optimizer: Optimizer) -> None:
+    def step(
+        self, strings: dict[int, str], total: hinted.Total, optimizer: Optimizer, *decay: float
+    ) -> None:
         """Apply one optimizer step, then free some expired rows. Call check_room() first."""
         if optimizer.kind != self.table.spec.optimizer.kind:
             self._reset_optimizer(optimizer)
         elif optimizer != self.table.spec.optimizer:
             self.table.set_optimizer(optimizer)
         table, keys = self.table, total.keys
-        if hinted.push(table, total) and strings:
+        if hinted.push_with_decay(table, total, *decay) and strings:
             self._strings.update((key, strings[key]) for key in keys[table.contains(keys)].tolist())
         self.steps += 1
         now = table.clock_s + (self.settings.ttl_s is None)
@@ -146,6 +147,24 @@ class Storage:
         self._strings.update(ids.strings)
         self.id_type = id_type
 
+    def move_toward(self, source: Storage, weight: float) -> None:
+        """Interpolate by ID like Tensor.lerp_(). Adopt the source's IDs and expiry, but no optimizer state."""
+        if replace(source.settings, seed=self.settings.seed) != self.settings:
+            raise SpecError("to average or copy two embeddings, create them with the same options")
+        self.id_type, table = common_type(self.id_type, source.id_type), self.table
+        own, other = table.export(), source.table.export()
+        keys, at = np.unique(np.concatenate([own.fids, other.fids]), return_inverse=True)
+        weights = (1 - weight) * table.pull(keys) + weight * source.table.pull(keys)
+        state, seen = initial_state(table.spec.optimizer, weights), np.zeros(keys.size, np.uint32)
+        state[at[: own.fids.size]] = own.state
+        np.maximum.at(seen, at, np.concatenate([own.last_seen_s, other.last_seen_s]))
+        table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used)
+        table.drain_removals()
+        live = table.contains(keys) | source.table.contains(keys)
+        table.upsert(keys[live], weights[live], state[live], seen[live])
+        if strings := self._strings | source._strings:
+            self._strings = {key: strings[key] for key in keys.tolist()}
+
     def export(self) -> tuple[npt.NDArray[Any], F32]:
         """Return all unexpired IDs in ascending order, and their weights."""
         rows = self.table.export()
@@ -166,6 +185,7 @@ class Storage:
             "settings": asdict(self.settings),
             "optimizer": optimizer_settings(self.table.spec.optimizer),
             "lr": self.lr,
+            "first_lr": self.first_lr,
             "id_type": self.id_type,
             "steps": self.steps,
             "clock": self.table.clock_s,
@@ -232,8 +252,12 @@ class Storage:
         self.id_type, self.steps = metadata["id_type"], metadata["steps"]
         self._has_time = metadata["has_time"]
         is_same_optimizer = self.optimizer is None or self.optimizer.name == table.spec.stored_rule
-        if is_same_optimizer and None not in (self.lr, metadata["lr"]):
-            self.lr = metadata["lr"]
+        lr, first_lr = metadata["lr"], metadata.get("first_lr")
+        # Only the progress of a schedule is restored. Old checkpoints do not show whether there was one.
+        if is_same_optimizer and self.lr is not None and lr not in (None, self.lr, first_lr):
+            if first_lr is None:
+                warnings.warn(f"the checkpoint sets the embedding's lr to {lr}", stacklevel=2)
+            self.lr = lr if first_lr in (None, self.first_lr) else self.lr
 
     def _reset_optimizer(self, optimizer: Optimizer) -> None:
         """Move the weights to a table with the initial state of another kind of optimizer."""

@@ -1,0 +1,82 @@
+"""The parameter that represents a table. Operations on it act on the table, or are rejected (ADR 0088)."""
+
+import re
+import warnings
+from typing import Any
+
+import torch
+from torch._C import DisableTorchFunctionSubclass
+
+from trilith.torch.gradients import Accumulator, unsupported
+
+_IGNORES_VALUES = re.compile(
+    r"__(get|set|repr|format|dir|hash|len)__|_?(is|has|new|register)_.*|.*(_like|storage|size)"
+    r"|dim|ndimension|numel|nelement|stride|data_ptr|(requires_grad|detach)_|grad|backward"
+)
+_WRITES = re.compile(r".*[^_]_|__[gs]etitem__|set data")
+
+
+class Handle(torch.nn.Parameter):
+    """A scalar to autograd. Its `grad` has one row for each ID that has a gradient."""
+
+    table_gradient: Accumulator
+    __deepcopy__ = None  # type: ignore[assignment]  # use __reduce_ex__
+
+    def __reduce_ex__(self, _: Any) -> Any:
+        return bind, (torch.zeros_like(self, requires_grad=self.requires_grad), self.table_gradient)
+
+    grad = property(lambda h: h.table_gradient.grad, lambda h, new: h.table_gradient.replace(new))
+
+    def register_hook(self, hook: Any) -> Any:
+        removable = torch.utils.hooks.RemovableHandle(self.table_gradient.hooks)
+        self.table_gradient.hooks[removable.id] = hook
+        return removable
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = func.__name__, kwargs or {}
+        if getattr(func, "__self__", None) is torch.Tensor.data:
+            name = "detach" if name == "__get__" else "set data"
+        if name in ("_foreach_copy_", "_foreach_lerp_"):
+            for pair in zip(*args[:2], strict=True):
+                getattr(torch.Tensor, name.removeprefix("_foreach_"))(*pair, *args[2:], **kwargs)
+            return args[0]
+        with DisableTorchFunctionSubclass():
+            if _IGNORES_VALUES.fullmatch(name):
+                return func(*args, **kwargs)
+            first, *rest = list(args) + list(kwargs.values())
+            if name == "detach":
+                return bind(first.detach(), first.table_gradient)
+            if name in ("copy_", "lerp_") and type(first) is type(rest[0]) is cls:
+                weight = float(rest[1]) if name == "lerp_" else 1.0
+                first.table_gradient.storage.move_toward(rest[0].table_gradient.storage, weight)
+            elif name in ("normal_", "uniform_", "constant_", "zero_", "fill_"):
+                warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
+            elif _WRITES.fullmatch(name) or kwargs.get("out") is not None:
+                raise unsupported(f"{name} on its parameter")
+            elif name not in ("to", "cpu", "float") or func(*args, **kwargs) is not first:
+                try:
+                    return func(*_read(args), **{key: _read(one) for key, one in kwargs.items()})
+                except RuntimeError as error:
+                    raise unsupported(f"this {name} on its parameter ({error})") from error
+            return first
+
+
+def _read(value: Any) -> Any:
+    """Replace each handle with a copy of its embeddings. Adding the handle lets its hook detect a penalty."""
+    if type(value) is not Handle:
+        return [_read(one) for one in value] if type(value) in (list, tuple) else value
+    accumulator = value.table_gradient
+    rows = accumulator.watched(torch.from_numpy(accumulator.storage.state()["weights"]).to(value))
+    return rows + value if value.requires_grad and torch.is_grad_enabled() else rows
+
+
+def bind(scalar: Any, accumulator: Accumulator) -> Any:
+    """Turn a scalar into a table's handle. This is done in place, because an optimizer may already hold it."""
+    if type(scalar) is not Handle:
+        requires_grad = scalar.requires_grad
+        scalar.requires_grad_().register_hook(accumulator.finish_pass)
+        scalar.register_post_accumulate_grad_hook(accumulator.accumulate)
+        scalar.requires_grad_(requires_grad)
+        scalar.__class__, scalar.table_gradient = Handle, accumulator
+    return scalar
