@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -9,6 +10,7 @@ import typer
 
 from trilith.cli.exit_codes import Exit, exit_codes
 from trilith.cli.options import JobFile, KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
+from trilith.cli.output_files import check_outputs, write_output
 from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
 
 if TYPE_CHECKING:
@@ -73,7 +75,7 @@ def backtest(
     every_s = None if every is None else _period_s(every)
     with exit_codes(str(job_file)):
         from trilith.base.clock import SystemClock
-        from trilith.cli.compare import print_table, write_json
+        from trilith.cli.compare import print_table
         from trilith.cli.report_file import write_page
         from trilith.cli.reporter import reporting
         from trilith.cli.signals import StopOnSignal
@@ -84,6 +86,7 @@ def backtest(
         from trilith.tools.backtest.page import backtest_page, backtest_table, backtest_title
         from trilith.tools.backtest.schedule import DEFAULT_PERIODS_S, ScheduleError
 
+        check_outputs(job_file, json_file, report)
         plan, notes = run.backtest_plan(job_file, max_examples=max_examples, keep_going=keep_going)
         with StopOnSignal() as signals, reporting(plan.name, plain=plain, quiet=quiet) as reporter:
             reporter.step("preparing the models")
@@ -112,7 +115,8 @@ def backtest(
         for line in (*(f"note: {note}" for note in found.notes), found.verdict):
             typer.echo(line)
         if json_file is not None:
-            write_json(json_file, {"job": plan.name, **found.to_dict()})
+            whole = {"job": plan.name, **found.to_dict()}
+            write_output(json_file, json.dumps(whole, indent=2) + "\n")
         if not no_report or report is not None:
             usual = Path("runs", plan.name, "backtest.html")
             write_page(backtest_page(title, found), report, usual)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from contextlib import nullcontext
 from pathlib import Path
@@ -11,6 +12,7 @@ import typer
 
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
+from trilith.cli.output_files import check_outputs, write_output
 from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
 
 if TYPE_CHECKING:
@@ -106,6 +108,8 @@ def compare(
         from trilith.tools.compare.configurations import job_variants, settings_of, variation
         from trilith.tools.compare.findings import findings
 
+        for job_file in job_files:
+            check_outputs(job_file, json_file, out)
         chosen = job_variants(job_files, [variation(one) for one in vary or ()])
         if len(chosen) < 2:
             raise typer.BadParameter(
@@ -243,20 +247,8 @@ def _write_json(
                 "alone": outcome(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )
-    write_json(file, {"verdict": found.verdict, "level": found.level, "settings": settings})
-
-
-def write_json(file: Path, whole: dict[str, Any]) -> None:
-    """Write a command's results to a JSON file. Raises RunError."""
-    import json
-
-    from trilith.cluster.errors import RunError
-
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(json.dumps(whole, indent=2) + "\n", encoding="utf-8")
-    except OSError as error:
-        raise RunError(f"{file} could not be written: {error.strerror}") from error
+    whole = {"verdict": found.verdict, "level": found.level, "settings": settings}
+    write_output(file, json.dumps(whole, indent=2) + "\n")
 
 
 def _write_report(

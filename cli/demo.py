@@ -9,6 +9,8 @@ import typer
 
 from trilith.cli.exit_codes import Exit, exit_codes
 from trilith.cli.options import Plain, Quiet
+from trilith.cli.output_files import is_foreign, write_output
+from trilith.cli.report_file import REPORT_SIGNATURE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -99,10 +101,12 @@ def _check_folder(out: Path) -> None:
     """Create the output folder. Reject one that contains anything but the files of an earlier demo."""
     try:
         out.mkdir(parents=True, exist_ok=True)
-        others = sorted({file.name for file in out.iterdir()} - _FILES)
+        names = {file.name for file in out.iterdir()}
     except OSError as error:
         raise typer.BadParameter(f"{out} cannot be written: {error.strerror}") from error
-    if others:
+    is_own = "summary.json" in names and not is_foreign(out / "summary.json", '"oracle_auc"')
+    is_own &= not is_foreign(out / "report.html", REPORT_SIGNATURE)
+    if others := sorted(names - _FILES if is_own else names):
         raise typer.BadParameter(f"{out} is not empty: it has {others[0]}; give --out a new folder")
 
 
@@ -112,9 +116,9 @@ def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     from trilith.tools.demo.page import demo_page
     from trilith.tools.report import render_page
 
-    (out / "summary.json").write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+    write_output(out / "summary.json", json.dumps(summary, indent=2) + "\n")
     report = out / "report.html"
-    report.write_text(render_page(demo_page(seen, summary, _machine())), encoding="utf-8")
+    write_output(report, render_page(demo_page(seen, summary, _machine())))
     return report
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from math import ceil
-from pathlib import Path  # noqa: TC003  # typer reads it
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from trilith.cli.admin.options import seconds_of
 from trilith.cli.exit_codes import Exit, exit_codes
+from trilith.cli.output_files import check_not_input
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
 from trilith.ingest.errors import SourceSpecError
 
@@ -117,6 +118,8 @@ def load(
         from trilith.tools.load.ramp import best
         from trilith.tools.load.synthetic import SyntheticRequests
 
+        if report is not None and report.exists():
+            check_not_input(report, Path(), requests)
         settings = LoadSettings(
             rate, seconds_of(duration), seconds_of(deadline), callers, arrivals, seed
         )

@@ -9,8 +9,8 @@ import numpy as np
 import typer
 
 from trilith.base import formatting
+from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
-from trilith.cluster.errors import RunError
 from trilith.tools.load.open_loop import OK
 from trilith.tools.load.page import load_page, milliseconds
 from trilith.tools.report import render_page
@@ -42,11 +42,7 @@ def progress_of(settings: LoadSettings, now_s: float, recording: Recording) -> s
 
 def write_report(file: Path, step: RampStep, target: Sequence[str]) -> None:
     title = f"{formatting.count(step.load.requests, 'request')} to {', '.join(target)}"
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(render_page(load_page(step.recording, step.load, title)), encoding="utf-8")
-    except OSError as error:
-        raise RunError(f"{file} could not be written: {error.strerror}") from error
+    write_output(file, render_page(load_page(step.recording, step.load, title)))
 
 
 def print_load(

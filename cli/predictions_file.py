@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Self
 import typer
 
 from trilith.base import formatting
+from trilith.cli.output_files import check_not_input
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
@@ -112,16 +113,9 @@ class PredictionsFile:
 
 def _check_path(job: LoadedJob, file: Path) -> None:
     """Create the file's folder. Raises RunError if that is not writable, or BadParameter for an input file."""
-    from trilith.ingest.sources.files import would_find
-    from trilith.job.document import url_or_path
-
     stages = job.settings.stages
     for section in (job.settings.source, None if stages is None else stages.history):
-        path = getattr(section, "path", None)
-        if path is not None and would_find(url_or_path(path, job.document.folder), file):
-            raise typer.BadParameter(
-                f"--predictions {file} is among the files that the job reads; name a file elsewhere"
-            )
+        check_not_input(file, job.document.folder, getattr(section, "path", None))
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from trilith.cli.output_files import is_foreign, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.tools.report import Page
     from trilith.worker.metrics.progressive import ProgressiveMetrics
+
+# The reports of all releases have this text near their start.
+REPORT_SIGNATURE = 'initial-scale=1">\n<meta name="color-scheme" content="light dark">\n<title>'
 
 Report = Annotated[
     Path | None,
@@ -86,12 +90,12 @@ def write_page(page: Page, requested: Path | None, usual: Path) -> None:
 
     file = requested or usual
     try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(render_page(page), encoding="utf-8")
-    except OSError as error:
-        problem = f"{file} could not be written: {error.strerror}"
+        if requested is None and is_foreign(file, REPORT_SIGNATURE):
+            raise RunError(f"{file} exists and is not a Trilith report")  # noqa: TRY301
+        write_output(file, render_page(page))
+    except RunError as error:
         if requested is not None:
-            raise RunError(problem) from error
-        typer.echo(f"no report: {problem}; --report FILE puts it elsewhere", err=True)
+            raise
+        typer.echo(f"no report: {error}; --report FILE puts it elsewhere", err=True)
     else:
         typer.echo(f"report: {file}")

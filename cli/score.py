@@ -15,6 +15,7 @@ import typer
 from trilith.base.jit.compilation import on_first_compile
 from trilith.cli.exit_codes import Exit, exit_codes
 from trilith.cli.options import Checkpoint, JobFile, ServerTargets, StoreToRead
+from trilith.cli.output_files import check_not_input, check_outputs
 from trilith.cli.terminal.access_options import Access, with_access  # typer reads it
 
 if TYPE_CHECKING:
@@ -91,8 +92,6 @@ def score(
       zcat new.csv.gz | trilith score my-job.yaml - --out - --target 127.0.0.1:8500
     """
     _check_options(out, store, epoch, target, kind, as_json=as_json)
-    if Path(out).exists() and Path(file).exists() and Path(out).samefile(file):
-        raise typer.BadParameter(f"--out {out} would overwrite the input file; give another name")
     with (
         exit_codes(str(job_file), as_json=as_json),
         on_first_compile(lambda line: typer.echo(line, err=True)),
@@ -100,6 +99,9 @@ def score(
         from trilith.job import load_job
         from trilith.job.resolve_recommender import reject_recommender
 
+        if out != "-" and Path(out).exists():
+            check_outputs(job_file, Path(out))
+            check_not_input(Path(out), Path(), file)
         job = load_job(job_file)
         reject_recommender(job, "score", "get its top items with `trilith recommend`")
         with _at_a_path(file) as path:

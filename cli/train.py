@@ -30,6 +30,7 @@ from trilith.cli.options import (
     Reset,
     Store,
 )
+from trilith.cli.output_files import check_outputs
 from trilith.cli.predictions_file import Predictions, PredictionsFile, check_predictions
 from trilith.cli.report_file import NoReport, Report, ReportFile
 from trilith.cli.run_setup import planned, resume_spec
@@ -100,6 +101,7 @@ def train(
         reject_numbers(**numbers, show_logs=show_logs)
     check_predictions(predictions, on_cluster=cluster is not None)
     with exit_codes(str(job_file)):
+        check_outputs(job_file, json_file, report, predictions)
         if cluster is not None:
             from trilith.ps.store.resume import ResumeSpec
 

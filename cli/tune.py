@@ -12,6 +12,8 @@ import typer
 from trilith.cli.compare import Processes, learner_server
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import JobFile, KeepGoing, Plain, Quiet
+from trilith.cli.output_files import check_outputs, is_foreign, write_output
+from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
     import threading
@@ -94,6 +96,9 @@ def tune(
 
         target = out or job_file.with_name(f"{job_file.stem}-tuned.yaml")
         _check_target(job_file, target)
+        check_outputs(job_file, target)
+        if out is None and is_foreign(target, "trilith tune"):
+            raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
         dimensions = [dimension(one) for one in search]
         budget = Budget(trials, None if time is None else duration_of(time), together)
         with StopOnSignal() as signals:
@@ -122,8 +127,6 @@ def tune(
 
 
 def _check_extra() -> None:
-    from trilith.cluster.errors import RunError
-
     try:
         import optuna  # noqa: F401
         import ruamel.yaml  # noqa: F401
@@ -132,8 +135,6 @@ def _check_extra() -> None:
 
 
 def _check_target(job_file: Path, target: Path) -> None:
-    from trilith.cluster.errors import RunError
-
     # Unlike Path.resolve(), this tolerates symlink loops.
     there, own = (Path(os.path.realpath(one)) for one in (target, job_file))
     if there.parent != own.parent:
@@ -190,7 +191,6 @@ def _show(found: Sequence[SearchTrial], title: str) -> None:
 
 
 def _write(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
-    from trilith.cluster.errors import RunError
     from trilith.job import load_job
     from trilith.tools.compare.job_text import text_with
 
@@ -200,9 +200,6 @@ def _write(job_file: Path, target: Path, found: Sequence[SearchTrial]) -> None:
         return
     heading = f"{job_file.name} as tuned by trilith tune: log loss {best.loss:.4f}"
     text = text_with(job_file.read_text(encoding="utf-8"), best.changes, heading)
-    try:
-        target.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise RunError(f"{target} could not be written: {error.strerror}") from error
+    write_output(target, text)
     load_job(target)
     typer.echo(f"job file: {target}")

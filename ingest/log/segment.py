@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 SUFFIX, INDEX_SUFFIX, NEW_SUFFIX = ".log", ".index", ".new"
 _DIGITS = 20
+DRAFTS = "[0-9]" * _DIGITS + NEW_SUFFIX
 _ENTRY = np.dtype("<u8")
 INDEXED_BYTES = 256 << 10
 

@@ -23,7 +23,7 @@ from trilith.ingest.log.lease import LogLease
 from trilith.ingest.log.records import filled_nulls, storable
 from trilith.ingest.log.recovery import read_tail
 from trilith.ingest.log.retention import FullSegment, Retention, committed_offsets, removable
-from trilith.ingest.log.segment import NEW_SUFFIX, Producer, read_start, segment_at, segments
+from trilith.ingest.log.segment import DRAFTS, Producer, read_start, segment_at, segments
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class LogWriter:
             self._syncing.start()
 
     def _opened(self) -> ActiveSegment:
-        for draft in self.folder.glob(f"*{NEW_SUFFIX}"):
+        for draft in self.folder.glob(DRAFTS):
             draft.unlink()
         known = segments(self.folder)
         self._full = [_full(one, after) for one, after in pairwise(known)]

@@ -153,7 +153,8 @@ def forget(beside: str) -> None:
 
 def is_left_behind(name: str) -> bool:
     """Return whether a file is an unfinished temporary file that this process is not writing."""
-    return UNFINISHED in name and _own_part(name) not in _writing
+    pid, _, number = (own := _own_part(name)).partition("-")
+    return UNFINISHED in name and pid.isdecimal() and number.isdecimal() and own not in _writing
 
 
 def _own_part(name: str) -> str:

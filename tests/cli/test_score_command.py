@@ -180,7 +180,7 @@ def test_the_file_that_is_scored_is_not_written_over(store: Path, tmp_path: Path
     for out in (file, link):
         result = run("score", JOB, file, "--out", out, "--store", store)
         assert result.exit_code == 2
-        assert "would overwrite the input file" in " ".join(result.output.replace("│", " ").split())
+        assert "is also an input" in " ".join(result.output.replace("│", " ").split())
     assert file.read_text(encoding="utf-8") == f"{HEADER}\n{RECORDS[0]}\n"
 
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from trilith.cluster.errors import RunError
+from trilith.tools.replacing import replacing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -108,9 +109,8 @@ def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[P
         sys.stdout.flush()
         return
     path = Path(name)
-    unfinished = path.with_name(f".{path.name}.unfinished")
     try:
-        try:
+        with replacing(path) as unfinished:
             if path.suffix == ".parquet":
                 writer: PredictionWriter = _ParquetWriter(unfinished, columns)
                 yield writer
@@ -118,8 +118,5 @@ def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[P
             else:
                 with unfinished.open("w", encoding="utf-8", newline="") as file:
                     yield _TEXT[path.suffix](file, [*columns])
-            unfinished.replace(path)
-        except OSError as error:
-            raise RunError(f"{name} could not be written: {error.strerror or error}") from error
-    finally:
-        unfinished.unlink(missing_ok=True)
+    except OSError as error:
+        raise RunError(f"{name} could not be written: {error.strerror or error}") from error

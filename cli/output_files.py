@@ -1,0 +1,53 @@
+"""Write the output files of commands without destroying inputs or the files of other programs."""
+
+import os
+from pathlib import Path
+
+import typer
+
+from trilith.cluster.errors import RunError
+from trilith.tools.replacing import replacing
+
+
+def write_output(file: Path, text: str) -> None:
+    """Write a text file atomically, and create its folder. Raises RunError."""
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(file) as draft:
+            draft.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise RunError(f"{file} could not be written: {error.strerror}") from error
+
+
+def is_foreign(file: Path, signature: str) -> bool:
+    """Return whether a file exists, and its start lacks the signature of a command's own output."""
+    try:
+        with file.open("rb") as opened:
+            return signature.encode() not in opened.read(1_024)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+
+
+def check_outputs(job_file: Path, *outputs: Path | None) -> None:
+    """Raise BadParameter if an output would replace another output, the job file or the job's data."""
+    from trilith.job.document import read_document
+
+    files = [Path(os.path.realpath(one)) for one in outputs if one and one.parent != Path("/dev")]
+    for file in files:
+        if files.count(file) > 1:
+            raise typer.BadParameter(f"two outputs are named {file}; give each its own file")
+        if file.is_file() and job_file.is_file():
+            document = read_document(job_file, os.environ)
+            paths = (document.at((*at, "path")) for at in (("source",), ("stages", "history")))
+            check_not_input(file, document.folder, str(job_file.absolute()), *paths)
+
+
+def check_not_input(file: Path, folder: Path, *inputs: str | None) -> None:
+    """Raise BadParameter if a file is among the inputs: files, folders or patterns relative to `folder`."""
+    from trilith.ingest.sources.files import would_find
+    from trilith.job.document import url_or_path
+
+    for given in filter(None, inputs):
+        path = url_or_path(str(given), folder).removeprefix("file://")
+        if "://" not in path and would_find(os.path.realpath(path), Path(os.path.realpath(file))):
+            raise typer.BadParameter(f"the output {file} is also an input; name a file elsewhere")
