@@ -12,9 +12,11 @@ from typer.testing import CliRunner
 
 from tests.e2e.jobs import write_job
 from tests.ingest.joiner.reference import Action, Impression
-from tests.ingest.kafka.broker import broker, make_topic, produce
+from tests.ingest.kafka.aborts import hide_aborted_messages
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
 from trilith.cli.app import app
 from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.sink import KafkaSink, _Number
 from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 
 if TYPE_CHECKING:
@@ -34,8 +36,35 @@ def send(servers: str, topic: str, each: Sequence[Impression] | Sequence[Action]
         produce(servers, topic, values, partition)
 
 
+def examples(servers: str, settings: dict[str, str]) -> Counter:
+    view = KafkaView(columns=("request_id", "item", "click"), follow=False)
+    read = KafkaTopicSource(KafkaTopic(servers, "examples", settings), view).read("examples/0", 0)
+    rows = (row for chunk in read for row in chunk.columns.to_pylist())
+    return Counter((row["request_id"], row["item"], row["click"]) for row in rows)
+
+
+class CrashError(Exception):
+    """The joiner's process ends here."""
+
+
 @pytest.mark.system
-def test_topics_are_joined_once_however_often_the_joiner_starts(tmp_path: Path) -> None:
+def test_topics_are_joined_once_despite_restarts_and_aborted_transactions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_aborted_messages(monkeypatch)
+    # The joiner crashes after the first record of a transaction, and then after its last record.
+    crashes, aborted, send_one = [0, -1], [], KafkaSink._produce
+
+    def send_and_crash(sink: KafkaSink, value: bytes, number: bytes) -> None:
+        send_one(sink, value, number)
+        _, index, count = _Number.unpack(number)
+        if crashes and index == crashes[0] % count:
+            assert sink._producer.flush(CALL_TIMEOUT_S) == 0
+            aborted.append(index + 1)
+            del crashes[0]
+            raise CrashError
+
+    monkeypatch.setattr(KafkaSink, "_produce", send_and_crash)
     with broker() as servers:
         for topic, partitions in (("impressions", 2), ("actions", 2), ("examples", 1)):
             make_topic(servers, topic, partitions)
@@ -43,16 +72,13 @@ def test_topics_are_joined_once_however_often_the_joiner_starts(tmp_path: Path) 
         send(servers, "actions", ACTED)
         join = {"kafka": {"servers": servers}, "labels": {"click": {"window": "10s"}}}
         job = write_job(tmp_path, join=join)
-        for _ in range(2):
+        for crashed in (True, True, False, False):
             result = CliRunner().invoke(app, ["join", str(job), "--to-end"])
-            assert result.exit_code == 0, result.output
-        view = KafkaView(columns=("request_id", "item", "click"), follow=False)
-        read = KafkaTopicSource(KafkaTopic(servers, "examples"), view).read("examples/0", 0)
-        found = Counter(
-            (row["request_id"], row["item"], row["click"])
-            for chunk in read
-            for row in chunk.columns.to_pylist()
-        )
+            assert (result.exit_code != 0) == crashed, result.output
+        found = examples(servers, {})
+        written = examples(servers, {"isolation.level": "read_uncommitted"})
+    assert not crashes
+    assert written.total() == len(SHOWN) + sum(aborted)
     clicked = {(one.request_id, one.item) for one in ACTED}
     shown = [(one.request_id, one.item) for one in SHOWN]
     assert found == Counter((*one, int(one in clicked)) for one in shown)

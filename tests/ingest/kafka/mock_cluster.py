@@ -1,6 +1,6 @@
 """Brokers within librdkafka: they lose messages, answer with errors and go away when a test says so.
 
-They know no aborted transactions and fence no producer; the broker in broker.py does that.
+They neither fence producers (see broker.py) nor hide aborted messages (see aborts.py).
 """
 
 from __future__ import annotations
