@@ -87,6 +87,7 @@ file_mounts:
     ~/trilith/constraints.txt: constraints.txt
     ~/trilith/jobs: examples                   # CHANGE: your folder of job files
     ~/trilith/ray.env: cluster/ray.env         # Ray's timeouts, and Redis for the head
+    # ~/trilith/redis.password: ~/trilith/redis.password    # CHANGE: required if ray.env uses Redis
     ~/.ray/auth_token: ~/.ray/auth_token
 
 # A new machine runs automatic updates for about a minute, so apt-get waits for the lock.
@@ -115,8 +116,11 @@ head_setup_commands:
 # the replicas, open the ports of the job's serve.listen to the clients' network.
 head_start_ray_commands:
     - ray stop
+    # Save the variables of `ray up` for a manual restart. A new namespace hides earlier clusters in Redis.
+    - export RAY_external_storage_namespace=trilith-$(date +%s%N);
+      export -p | grep -E '^[a-z -]+ RAY_(external_storage|enable_autoscaler|CLOUD_INSTANCE|NODE_TYPE|OVERRIDE)_' > ~/trilith/head.env
     - >-
-        ulimit -n 65536; . ~/trilith/ray.env;
+        ulimit -n 65536; . ~/trilith/ray.env; . ~/trilith/head.env &&
         RAY_AUTH_MODE=token ray start --head --port=6379 --redis-password="${REDIS_PASSWORD:-}"
         --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 

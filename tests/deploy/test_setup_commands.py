@@ -51,3 +51,30 @@ def test_every_library_is_installed_with_the_pinned_versions(name: str) -> None:
     for words in map(shlex.split, installs):
         constraints = config["file_mounts"][words[words.index("-c") + 1]]
         assert "\nray==" in (ROOT / constraints).read_text()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", CONFIGS)
+def test_a_restarted_head_has_the_variables_of_the_last_ray_up(name: str, tmp_path: Path) -> None:
+    (tmp_path / "trilith").mkdir()
+    (tmp_path / "trilith" / "ray.env").touch()
+    given = {
+        "RAY_enable_autoscaler_v2": "1",
+        "RAY_CLOUD_INSTANCE_ID": "i-1",
+        "RAY_NODE_TYPE_NAME": "head",
+        "RAY_OVERRIDE_RESOURCES": '{"CPU": 2}',
+        "RAY_OVERRIDE_LABELS": '{"trilith.role": "head"}',
+    }
+
+    def run(command: str, **variables: str) -> dict[str, str]:
+        environment = {"HOME": str(tmp_path), "PATH": os.defpath, **variables}
+        script = f"ray() {{ env | grep ^RAY_; }}; {command}"
+        printed = subprocess.check_output(["/bin/bash", "-c", script], env=environment, text=True)
+        return dict(line.split("=", 1) for line in printed.splitlines())
+
+    _, save, start = config_of(name)["head_start_ray_commands"]
+    run(save, **given)
+    first = run(start, **given)
+    assert run(start) == first
+    run(save, **given)
+    assert run(start)["RAY_external_storage_namespace"] != first["RAY_external_storage_namespace"]

@@ -59,6 +59,7 @@ class Host:
         for name in ("ray", "trilith"):
             (self.home / name).mkdir(parents=True)
         shutil.copy(SETTINGS, self.home / "trilith")
+        (self.home / "trilith" / "head.env").touch()  # `ray up` writes it
         (self.home / "hosts").write_text(
             f"127.0.0.1 localhost\n{self.address} {self.machine.name}\n"
         )
