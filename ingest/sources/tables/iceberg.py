@@ -9,12 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlparse
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.files import located
 from trilith.ingest.sources.table_logs import ICEBERG_LOG
@@ -24,7 +26,7 @@ from trilith.ingest.sources.tables.lake_table import Column, Commit, Folder, Lak
 from trilith.ingest.sources.tables.row_values import has_bounds
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
     from trilith.ingest.sources.constant_columns import Constants
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 
 # With this FileIO the library finds servers and credentials as our own file systems do.
 _FSSPEC = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"}
+_STORAGE = re.compile(r"(s3|client|gcs|adls)\.")
+_RENEW_US = 300_000_000  # temporary AWS credentials last at least 15 minutes
 
 
 def open_metadata(filesystem: Any, path: str) -> LakeTable:
@@ -49,19 +53,49 @@ def open_metadata(filesystem: Any, path: str) -> LakeTable:
 
 def open_in_catalog(identifier: str, properties: Mapping[str, str]) -> LakeTable:
     """Open the current version of a table. Raises as open_metadata() does."""
+    table = _load(identifier, properties)
+    location, folder = table.metadata.location.rstrip("/"), None
+    if re.match(r"(?!file|hdfs)\w+://", location) and any(map(_STORAGE.match, table.io.properties)):
+        filesystem = _CatalogFileSystem(table, partial(_load, identifier, properties))
+        folder = Folder(filesystem, filesystem._strip_protocol(location))  # noqa: SLF001
+    return _Table(table.metadata, folder).current()
+
+
+def _load(identifier: str, properties: Mapping[str, str]) -> Any:
     from pyiceberg.catalog import load_catalog
     from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError
 
     own = {**_FSSPEC, "init_catalog_tables": "false", **properties}
     with load_catalog(own.pop("name", None), **own) as catalog:
         try:
-            metadata = catalog.load_table(identifier).metadata
+            return catalog.load_table(identifier)
         except (NoSuchNamespaceError, NoSuchTableError) as error:
             raise SourceSpecError(
                 f"catalog {catalog.name} has no such table. Set source.path to NAMESPACE.TABLE, and check the "
                 "catalog's name"
             ) from error
-    return _Table(metadata, None).current()
+
+
+class _CatalogFileSystem:
+    """The fsspec file system that a catalog configures for a table. Vended credentials are renewed."""
+
+    def __init__(self, table: Any, load: Callable[[], Any]) -> None:
+        self._load, self._url = load, urlparse(table.metadata.location)
+        self._use(table)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # pickle looks for hooks before it restores the attributes
+            raise AttributeError(name)
+        if self._is_vended and SystemClock().now_us() >= self._renew_us:
+            self._use(self._load())
+        return getattr(self._io.get_fs(self._url.scheme, self._url.hostname), name)
+
+    def _use(self, table: Any) -> None:
+        from pyiceberg.io.fsspec import FsspecFileIO
+
+        given, fixed = table.io.properties, table.catalog.properties
+        self._is_vended = any(given[n] != fixed.get(n) for n in given if _STORAGE.match(n))
+        self._io, self._renew_us = FsspecFileIO(given), SystemClock().now_us() + _RENEW_US
 
 
 class _Table:

@@ -13,15 +13,18 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from fsspec.implementations.memory import MemoryFileSystem
 
 from tests.e2e.jobs import job_text
 from tests.ingest.sources.lake_tables import write_delta_by_hand
 from tests.ingest.sources.reading import rows
+from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.tables import iceberg
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.job import parse_job
@@ -326,3 +329,43 @@ def test_files_with_string_views_can_be_sorted(tmp_path: Path) -> None:
     pq.write_table(pa.Table.from_pylist(written, pa.schema(kinds)), tmp_path / "part.parquet")
     reader = OrderedReader(ParquetReader(select=list(kinds)), "user")
     assert rows(FileSource(find_files(str(tmp_path)), reader)) == written[::-1]
+
+
+@pytest.mark.parametrize("is_vended", [False, True])
+def test_data_files_are_read_with_the_storage_settings_of_the_catalog(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_vended: bool
+) -> None:
+    pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
+    from pyiceberg.catalog import load_catalog
+    from pyiceberg.io.fsspec import SCHEME_TO_FS
+
+    class Lake(MemoryFileSystem):
+        """A storage that only the catalog can open."""
+
+        protocol, store, pseudo_dirs = "lake", {}, [""]
+
+        @classmethod
+        def _strip_protocol(cls, path):
+            return super()._strip_protocol(path.removeprefix("lake:/"))
+
+    used, clock = [], ManualClock(0)
+    monkeypatch.setitem(SCHEME_TO_FS, "lake", lambda given: used.append(given) or Lake())
+    monkeypatch.setattr(iceberg, "SystemClock", lambda: clock)
+    settings = {"uri": f"sqlite:///{tmp_path}/db", "warehouse": "lake://a", "s3.region": "here"}
+    with load_catalog("shop", **settings, **iceberg._FSSPEC) as catalog:
+        catalog.create_namespace("d")
+        catalog.create_table("d.clicks", schema=CLICKS.schema).append(CLICKS)
+    load, loaded = iceberg._load, []
+
+    def vend(*arguments):
+        loaded.append(table := load(*arguments))
+        if is_vended:
+            table.io.properties["s3.session-token"] = len(loaded)
+        return table
+
+    monkeypatch.setattr(iceberg, "_load", vend)
+    table = iceberg.open_in_catalog("d.clicks", {"name": "shop", **settings})
+    clock = ManualClock(3_600_000_000)
+    assert column(TableSource(table, ["at"]), "at") == [1, 2, 3]
+    assert used[-1]["s3.region"] == "here"
+    assert (len(loaded), used[-1].get("s3.session-token")) == ((2, 2) if is_vended else (1, None))
