@@ -38,6 +38,11 @@ def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSecti
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
+    limited, at = [one.feedback_only for one in section.tokens], ("events", "tokens")
+    if limited and all(limited):
+        errors.reject(at, "the job itself needs a token without feedback_only; add a secret one")
+    if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:
+        errors.reject(at, "the job takes no feedback; add join, or remove feedback_only")
     if section.sync_every_s == 0:
         errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
     folder = job.document.path(str(section.folder))

@@ -42,6 +42,8 @@ def _token(
 ) -> TokenSource:
     if (section.file is None) == (section.env is None):
         errors.reject(place, "a token needs exactly one source; give either file or env")
+    if section.feedback_only and place[0] != "events":
+        errors.reject(place, "this service takes no feedback; move the token to events.tokens")
     text = None if section.env is None else job.environment.get(section.env)
     if section.env is not None and not text:
         errors.reject(
@@ -51,7 +53,7 @@ def _token(
         )
     with errors.located_at(*place):
         file = None if section.file is None else job.document.path(section.file)
-        return TokenSource(text, file, section.calls_per_s)
+        return TokenSource(text, file, section.calls_per_s, section.feedback_only)
 
 
 def token_variables(settings: JobSettings) -> list[str]:

@@ -146,6 +146,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
     return JoinRules(
         join.impressions,
         join.actions,
+        join.examples,
         actions,
         frozenset(() if events is None else events.other_actions) - actions,
         None if impressions is None else "position" if impressions.item is None else "id",

@@ -8,7 +8,7 @@ from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.http_calls import IDLE_S
 from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
 from trilith.base.rpc.tracing import TracingSection
-from trilith.base.section import Address, Duration, Text, at_most, key, section
+from trilith.base.section import Address, Duration, Text, at_most, bounded, key, section
 from trilith.serving.errors import ConfigError
 
 _PORTS = range(65_536)
@@ -213,6 +213,11 @@ class ServingConfig:
         True,
         default=False,
     )
+    origins: tuple[Annotated[str, bounded(pattern=r"^[a-z-]+://[^A-Z/*\s]+$")], ...] = key(
+        "Origins (SCHEME://HOST[:PORT]) of the web pages that may request predictions without a token.",
+        ["https://shop.example"],
+        default=(),
+    )
     uncertainty: bool = key(
         "Whether replicas keep an uncertainty estimate for each ID, which all exploration policies but "
         "epsilon-greedy need. Requests with `places` then explore. This takes about 30 bytes per ID.",
@@ -269,6 +274,8 @@ class ServingConfig:
             raise ConfigError(
                 "host is empty; use 127.0.0.1, or 0.0.0.0 to accept connections from other machines"
             )
+        if self.origins and self.tokens:
+            raise ConfigError("a token admits web pages of any origin; remove origins or tokens")
         identifies = self.tokens or (self.tls is not None and self.tls.ca is not None)
         hosts = (self.host, *([] if self.http_port is None else [self.http_host]))
         reached = next((host for host in hosts if not is_loopback(host)), None)

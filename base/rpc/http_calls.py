@@ -75,15 +75,14 @@ class Failure(msgspec.Struct):
 class HttpCall(Protocol):
     """An HTTP request whose body has been received and converted to UTF-8.
 
-    parameters: Path and query parameters. token: Empty if there is none. is_from_browser: Sent by a web page.
-    is_forwarded: Passed on by a proxy, so it may come from another machine.
+    parameters: Path and query parameters. token: Empty if there is none.
+    may_be_remote: Sent by a web page or passed on by a proxy, so it may come from another machine.
     """
 
     body: bytes
     parameters: Mapping[str, str]
     token: bytes
-    is_from_browser: bool
-    is_forwarded: bool
+    may_be_remote: bool
 
     def is_active(self) -> bool:
         """Return whether the client is still waiting for the response."""
@@ -123,6 +122,7 @@ class HttpService:
 
     close: Called at shutdown, once no request is in flight.
     idle_s: The timeout for idle connections. A server with several services uses the value of the first.
+    origins: The origins of the web pages that may call a service without tokens.
     """
 
     name: str
@@ -134,6 +134,7 @@ class HttpService:
     rejected: Rejected | None = None
     close: Callable[[], None] = lambda: None
     idle_s: float = IDLE_S
+    origins: Sequence[str] = ()
 
 
 def decoded_json(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:

@@ -1,6 +1,6 @@
 """Admission control for HTTP requests, in the same steps as for gRPC in base.rpc.intake.
 
-1. The token is checked before any of the body is read.
+1. The token and the origin are checked before any of the body is read.
 2. The body is received, within the message size limit and the memory budget for all in-flight bodies.
 3. The request waits for a thread, or is rejected if the queue is too long or too slow. Brief requests run in
    the event loop instead while few others wait and no long one runs, as in base.rpc.brief_calls.
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NoReturn
 import grpc
 
 from trilith.base.rpc import web
+from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.base.rpc.backlog import Backlog
 from trilith.base.rpc.brief_calls import BRIEF_S, MOST_BYTES, MOST_WAITING, PROVEN
 from trilith.base.rpc.http_calls import HttpError, decoding
@@ -51,8 +52,7 @@ class _Call:
 
     parameters: Mapping[str, str]
     token: bytes
-    is_from_browser: bool
-    is_forwarded: bool
+    may_be_remote: bool
     deadline_s: float | None
     clock: Clock
     transport: asyncio.Transport | None
@@ -97,12 +97,12 @@ class HttpIntake:
         said = headers.get("Authorization", "").encode(errors="surrogateescape")
         token = bearer_token((("authorization", said),))
         self._check_token(endpoint, token)  # 1
+        self.check_origin(endpoint, headers)
         deadline_s = self._deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
         call = _Call(
             parameters,
             token,
-            "Origin" in headers,
-            any(name in headers for name in _PROXY_HEADERS),
+            "Origin" in headers or any(name in headers for name in _PROXY_HEADERS),
             deadline_s,
             self._clock,
             request.transport,
@@ -115,10 +115,27 @@ class HttpIntake:
         finally:
             self._bytes -= call.size
 
-    @property
-    def has_tokens(self) -> bool:
-        """Whether callers need a token."""
-        return self._service.tokens is not None
+    def allowed_origin(self, origin: str) -> str | None:
+        """Return Access-Control-Allow-Origin for a web page, or None if the page may not call the service."""
+        if self._service.tokens is not None:
+            return "*"  # a browser never adds a bearer token by itself
+        return origin if origin in self._service.origins else None
+
+    def check_origin(self, endpoint: Endpoint, headers: Mapping[str, str]) -> None:
+        """Raise HttpError if a foreign web page sent the request. Browsers add Origin to every POST."""
+        origin = headers.get("Origin")
+        if origin is None or self.allowed_origin(origin):
+            return
+        scheme, _, address = origin.partition("://")
+        host = host_of(address) if address.rpartition(":")[2].isdigit() else address
+        is_same = address == headers.get("Host") or headers.get("Sec-Fetch-Site") == "same-origin"
+        # Without TLS, any page can point its own name at this server (DNS rebinding).
+        if not (is_same and (scheme == "https" or is_loopback(host))):
+            why = (
+                f"web pages from {origin!r} may not call {endpoint.path}; add serve.origins or "
+                "serve.tokens for predictions, and events.tokens for feedback and events"
+            )
+            self._reject(endpoint, HttpError("PERMISSION_DENIED", why))
 
     def close(self) -> None:
         """Stop the threads after they have handled the queued requests."""

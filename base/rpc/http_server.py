@@ -45,8 +45,6 @@ _BACKLOG = 1_024
 _END_S = 2.0
 _STARTING = "this server is starting and has no model yet; try again soon"
 
-# CORS. Any origin is safe for a service with tokens, because a browser never adds a bearer token by itself.
-_ANY_ORIGIN = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": "Retry-After"}
 _ALLOWED_HEADERS = f"Authorization, Content-Type, {TIMEOUT_HEADER}, *"
 _PREFLIGHT_CACHE_S = 7_200
 
@@ -154,8 +152,9 @@ class HttpServer:
         response = await self._respond(request)
         if "Origin" in request.headers:
             with suppress(HttpError):  # an unknown path
-                if self._route(request.path)[1].has_tokens:
-                    response.headers.update(_ANY_ORIGIN)
+                if origin := self._route(request.path)[1].allowed_origin(request.headers["Origin"]):
+                    response.headers["Access-Control-Allow-Origin"] = origin
+                    response.headers["Access-Control-Expose-Headers"] = "Retry-After"
         return response
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
@@ -201,12 +200,7 @@ class HttpServer:
         if not self._services:
             raise HttpError("UNAVAILABLE", _STARTING)
         endpoint, intake, _ = self._route(request.path)
-        if not intake.has_tokens:
-            why = (
-                f"browser requests to {endpoint.path} need a token, or any web page could call it; add "
-                "serve.tokens for predictions, and events.tokens for feedback and events"
-            )
-            raise HttpError("PERMISSION_DENIED", why)
+        intake.check_origin(endpoint, request.headers)
         response = self._response(Status("allowed"))
         response.headers["Access-Control-Allow-Methods"] = endpoint.verb
         response.headers["Access-Control-Allow-Headers"] = _ALLOWED_HEADERS

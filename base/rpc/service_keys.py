@@ -47,6 +47,11 @@ class TokenSection:
         500,
         default=None,
     )
+    feedback_only: bool = key(
+        "Whether the token may only send feedback and report shown items. Valid only in `events.tokens`.",
+        True,
+        default=False,
+    )
 
 
 ServiceTls = Annotated[Tls | None, written_as(TlsSection | None)]

@@ -41,6 +41,7 @@ class TokenSource:
     text: str | None = field(default=None, repr=False)
     file: Path | None = None
     calls_per_s: float | None = None
+    feedback_only: bool = False
 
     def __post_init__(self) -> None:
         if (self.text is None) == (self.file is None):
@@ -63,6 +64,7 @@ class _Pace:
 
     calls_per_s: float | None
     due_s: float = 0.0
+    feedback_only: bool = False
 
 
 class Tokens:
@@ -75,8 +77,8 @@ class Tokens:
         """Load one or more token sources. Raises SpecError if a file is unreadable or empty."""
         self._clock = clock
         self._lock = threading.Lock()
-        self._sources = tuple(sources)
-        self._files = WatchedFiles([one.file for one in sources if one.file is not None])
+        self._sources = sorted(sources, key=lambda one: one.feedback_only)  # the last entry wins
+        self._files = WatchedFiles([one.file for one in self._sources if one.file is not None])
         self._paces: dict[bytes, _Pace] = {}
         self._poll_s = clock.monotonic_s() + _POLL_S
         try:
@@ -111,6 +113,10 @@ class Tokens:
             pace.due_s = due_s
             return None
 
+    def is_limited(self, said: bytes) -> bool:
+        """Return whether an admitted token may only send feedback. A revoked token gets the least access."""
+        return (self._paces.get(_digest(said)) or self._sources[-1]).feedback_only
+
     def _look(self, now_s: float) -> None:
         self._poll_s = now_s + _POLL_S
         try:
@@ -130,7 +136,8 @@ class Tokens:
             for text in texts:
                 digest = _digest((text or "").encode())
                 before = self._paces.get(digest)
-                found[digest] = _Pace(source.calls_per_s, before.due_s if before else 0.0)
+                due_s = before.due_s if before else 0.0
+                found[digest] = _Pace(source.calls_per_s, due_s, source.feedback_only)
         self._paces = found
 
 
@@ -206,6 +213,6 @@ def token_source(token: str | Path) -> TokenSource:
 
 
 def first_of(sources: Sequence[TokenSource]) -> str | Path | None:
-    """Return the token with which a job calls its own services, preferring one with no rate limit."""
-    chosen = min(sources, key=lambda one: one.calls_per_s is not None, default=None)
+    """Return the token with which a job calls its own services, preferring one without limits."""
+    chosen = min(sources, key=lambda one: (one.feedback_only, bool(one.calls_per_s)), default=None)
     return None if chosen is None else chosen.file or chosen.text

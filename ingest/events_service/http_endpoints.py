@@ -134,16 +134,9 @@ def events_over_http(
             raise HttpError("NOT_FOUND", why)
         if barred is not None:
             raise HttpError("PERMISSION_DENIED", barred)
-        if call.is_from_browser and not sources:
+        if call.may_be_remote and not sources:
             why = (
-                "events from browsers need a token, or any web page could poison the model; add "
-                "events.tokens"
-            )
-            raise HttpError("PERMISSION_DENIED", why)
-        if call.is_forwarded and not sources:
-            why = (
-                "events forwarded by a proxy need a token, because other machines could otherwise "
-                "poison the model; add events.tokens"
+                "events from a browser or through a proxy could poison the model; add events.tokens"
             )
             raise HttpError("PERMISSION_DENIED", why)
         request = _request(call, stream, lines_of(call.body))

@@ -144,7 +144,7 @@ class EventsRelay:
         self, request: pb.AppendRequest, timeout_s: float, token: str | None
     ) -> pb.AppendResponse:
         until_s = self._clock.monotonic_s() + timeout_s
-        way, why = self._way or self._find(), "the server is stopping"
+        way, why = self._way or self._find(), ""
         while (left_s := until_s - self._clock.monotonic_s()) > 0 and not self._closed.is_set():
             metadata = way.address.metadata if token is None else credentials(token)
             wait_s = _AGAIN_S
@@ -156,7 +156,9 @@ class EventsRelay:
                 why = "the service has moved"
             except grpc.RpcError as error:
                 call: Any = error
-                why, wait_s = reason_of(call), max(wait_s, pushback_s(call))
+                wait_s = max(wait_s, pushback_s(call))
+                if not why or call.code() != grpc.StatusCode.DEADLINE_EXCEEDED:
+                    why = reason_of(call)  # the timeout of the last attempt must not hide the cause
                 # Pass backpressure on to callers immediately. The job's own records wait.
                 is_ours = token is None and pushback_s(call) > 0 and call.code() not in FINAL
                 if call.code() not in _AWAY and not is_ours:
@@ -170,7 +172,7 @@ class EventsRelay:
         raise RelayError(
             "UNAVAILABLE",
             f"the events service at {way.address.target} did not accept the records within "
-            f"{timeout_s:.3g} s: {why}",
+            f"{timeout_s:.3g} s: {why or 'the server is stopping'}",
         )
 
     def _find(self) -> _Connection:

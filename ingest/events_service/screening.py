@@ -72,9 +72,17 @@ def check_stream(stream: str, records: pa.RecordBatch, rules: StreamRules, folde
     problem = f"the job does not train on stream {stream!r}"
     if meant is not None:
         raise RecordsError(f"{problem}; send these records to {meant!r}, or, {_IF_INTENDED}")
-    is_feedback = rules.join is None and {REQUEST, ACTION} <= {*records.schema.names}
-    fix = "; feedback needs serve.impressions and join" if is_feedback else ""
+    has_actions = rules.join is None and {REQUEST, ACTION} <= {*records.schema.names}
+    fix = "; feedback needs serve.impressions and join" if has_actions else ""
     return f"the records are stored, but {problem}{fix}; {_IF_INTENDED}"
+
+
+def is_feedback(stream: str, records: pa.RecordBatch, rules: StreamRules | None) -> bool:
+    """Return whether records are only actions on responses, and so neither impressions nor catalog updates."""
+    if rules is None or stream != ("actions" if rules.join is None else rules.join.actions):
+        return False
+    has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
+    return not (has_others or _updates(records, rules.updates, _missing(records, ACTION)).any())
 
 
 def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:

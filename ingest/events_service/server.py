@@ -104,6 +104,7 @@ class EventsServer:
             ),
             lambda server: pb_grpc.add_EventsServicer_to_server(self._service, server),
         )
+        self._service.tokens = self._server.tokens
 
     def __enter__(self) -> Self:
         self.start()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 import grpc
 import numpy as np
 
-from trilith.base.rpc.metadata import retry_hint, shortened
+from trilith.base.rpc.metadata import bearer_token, retry_hint, shortened
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.arrow import arrow_array
@@ -26,7 +26,7 @@ from trilith.ingest.errors import (
     StreamNameError,
 )
 from trilith.ingest.events_service.payload import read_records
-from trilith.ingest.events_service.screening import check_stream, unusable_records
+from trilith.ingest.events_service.screening import check_stream, is_feedback, unusable_records
 from trilith.ingest.events_service.served_streams import ServedStreams
 from trilith.ingest.log.records import storable
 from trilith.ingest.log.streams import is_stream_name
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.clock import Clock
+    from trilith.base.rpc.tokens import Tokens
     from trilith.ingest.events_service.stream_rules import StreamRules
     from trilith.ingest.log.streams import LogStreams
 
@@ -58,6 +59,10 @@ class _DeadlineError(Exception):
     """A call's deadline exceeds the maximum."""
 
 
+class _FeedbackOnlyError(Exception):
+    """A call is not allowed with a token that is limited to feedback."""
+
+
 class EventsService(pb_grpc.EventsServicer):
     """The gRPC handlers that append records to streams and read them. Thread-safe."""
 
@@ -77,6 +82,7 @@ class EventsService(pb_grpc.EventsServicer):
         most_readers: The limit on concurrent Read calls.
         new_id: A function that returns incident IDs for logged errors.
         """
+        self.tokens: Tokens | None = None  # the server sets its own
         self._rules = rules
         self._unread: set[str] = set()
         self._streams = streams
@@ -97,8 +103,8 @@ class EventsService(pb_grpc.EventsServicer):
         self, request: pb.AppendRequest, context: grpc.ServicerContext
     ) -> pb.AppendResponse:
         """Append the records of a request, durably."""
-        with self._serving(context), self._room(request.ByteSize()):
-            return self._append(request)
+        with self._serving(context, appends=True) as is_limited, self._room(request.ByteSize()):
+            return self._append(request, is_limited=is_limited)
 
     def Describe(  # noqa: N802
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
@@ -134,9 +140,17 @@ class EventsService(pb_grpc.EventsServicer):
             return pb.KeepResponse()
 
     @contextmanager
-    def _serving(self, context: grpc.ServicerContext) -> Iterator[None]:
+    def _serving(self, context: grpc.ServicerContext, *, appends: bool = False) -> Iterator[bool]:
+        """Turn errors into statuses, and yield whether the caller's token is limited to feedback."""
+        token = bearer_token(context.invocation_metadata())
+        is_limited = self.tokens is not None and self.tokens.is_limited(token)
         try:
-            yield
+            if is_limited and not appends:
+                raise _FeedbackOnlyError  # noqa: TRY301
+            yield is_limited
+        except _FeedbackOnlyError:
+            why = "this token may only send feedback; use a token without feedback_only"
+            _abort(context, grpc.StatusCode.PERMISSION_DENIED, why)
         except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:
             _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except _BusyError as error:
@@ -160,10 +174,18 @@ class EventsService(pb_grpc.EventsServicer):
                 f"internal server error; search the server's log for incident {incident}",
             )
 
-    def _append(self, request: pb.AppendRequest) -> pb.AppendResponse:
-        records = read_records(request, self._clock.now_us())
+    def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
+        records, rules = read_records(request, self._clock.now_us()), self._rules
+        is_screened = request.on_unusable != pb.AppendRequest.APPEND
+        if is_limited:
+            if not (is_screened and is_feedback(request.stream, storable(records), rules)):
+                raise _FeedbackOnlyError
+            # A high sequence number must not suppress the appends of a trusted producer.
+            request.producer = request.producer and f"feedback/{request.producer}"
+        if rules is not None and (join := rules.join) and request.stream == join.examples:
+            raise RecordsError(f"only the joiner writes {join.examples!r}; send feedback instead")
         response = pb.AppendResponse(records=records.num_rows)
-        if request.on_unusable != pb.AppendRequest.APPEND and records.num_rows:
+        if is_screened and records.num_rows:
             records = self._screened(request, records, response)
             if not records.num_rows:
                 return response

@@ -40,6 +40,7 @@ class JoinRules:
 
     impressions: str
     actions: str
+    examples: str
     label_actions: frozenset[str]
     other_actions: frozenset[str]
     item: Literal["id", "position"] | None

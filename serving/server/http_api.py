@@ -99,8 +99,9 @@ def predict_over_http(
         ),
     )
     limits = config.threads, config.max_concurrent_requests, config.max_message_bytes
+    idle_s = config.http_idle_timeout_s
     return HttpService(
-        "predict", endpoints, *limits, tokens, rejected, idle_s=config.http_idle_timeout_s
+        "predict", endpoints, *limits, tokens, rejected, idle_s=idle_s, origins=config.origins
     )
 
 

@@ -15,6 +15,7 @@ from tests.e2e.test_http_loop import records_of, web_of
 from tests.web import DEADLINE_S, number_formats
 from trilith import Client
 from trilith.base.clock import SystemClock
+from trilith.base.rpc.tokens import first_of
 from trilith.cli.app import app
 from trilith.ingest.errors import AppendError, RecordsError
 from trilith.ingest.events_service.arrival import with_times
@@ -290,3 +291,31 @@ def test_a_call_fails_if_none_of_its_events_is_usable(tmp_path: Path) -> None:
         assert "quarantine 1 of 3 records" in web.ask(path, body).body["warning"]
         wait_learned(2)
     assert len(records_of(tmp_path / "events" / "clicks")) == 3
+
+
+PAGE_TOKEN = {"file": "page.token", "feedback_only": True}
+
+
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        (declaring(tokens=[PAGE_TOKEN]), "needs a token without feedback_only"),
+        (DIRECT | declaring(tokens=[PAGE_TOKEN, {"file": "a"}]), "the job takes no feedback"),
+        ({"serve": {"tokens": [PAGE_TOKEN]}}, "move the token to events.tokens"),
+        ({"serve": {"tokens": [{"file": "a"}], "origins": ["https://a.test"]}}, "remove origins"),
+        ({"serve": {"origins": ["https://a.test/"]}}, "origins"),
+        ({"serve": {"origins": ["null"]}}, "origins"),
+    ],
+)
+def test_access_settings_that_cannot_work_are_rejected(tmp_path: Path, sections, message) -> None:
+    with pytest.raises(JobFileError, match=message):
+        plan_of(tmp_path, **sections)
+
+
+def test_the_job_never_uses_a_feedback_token_itself(tmp_path: Path) -> None:
+    plan = plan_of(tmp_path, **declaring(tokens=[PAGE_TOKEN, {"file": "a", "calls_per_s": 9}]))
+    assert first_of(plan.events.tokens) == tmp_path / "a"
+
+
+def test_origins_reach_the_server(tmp_path: Path) -> None:
+    assert plan_of(tmp_path, serve={"origins": ["http://a:1"]}).serve.origins == ("http://a:1",)

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import grpc
 import pytest
 from typer.testing import CliRunner
 
@@ -18,9 +19,13 @@ from tests.e2e.shop import shop_job
 from tests.e2e.test_closed_loop import LOOP, looping
 from tests.web import DEADLINE_S, Web
 from trilith import Between, Client, Not
+from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cli.app import app
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.events_pb2_grpc import EventsStub
+from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.http_endpoints import _why_barred
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.sources.log_source import LogSource
@@ -128,6 +133,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/events/a?producer=shop&sequence=0", {"n": 1}, "sequence"),
         ("/v1/shown", {"request_id": "r"}, "missing required field `items`"),
         ("/v1/shown", {"request_id": "", "items": [1]}, "request_id is missing"),
+        ("/v1/events/examples", {"item": 1, "click": 1}, "only the joiner writes"),
         ("/v1/feedback", {"item": "lamp"}, "missing required field `request_id`"),
         ("/v1/feedback", {"request_id": "r"}, "missing required field `item`"),
         ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),
@@ -178,9 +184,51 @@ def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
     ) == [("grpc", 0, first, 1.0), ("grpc", 1, other, None), ("http", 3, "desk", None)]
 
 
-def test_no_web_page_teaches_a_job_without_tokens(loop) -> None:
-    response = loop[0].ask("/v1/events/a", {"n": 1}, Origin="http://127.0.0.1:1")
-    assert response.error[:2] == (403, "PERMISSION_DENIED")
+def test_no_web_page_trains_a_job_without_tokens(loop) -> None:
+    paths = [path for path, verbs in loop[0].document["paths"].items() if "post" in verbs]
+    assert len(paths) >= 6
+    for path in paths:
+        response = loop[0].ask(path.format(stream="a"), {"n": 1}, Origin="https://other.test")
+        assert response.error[:2] == (403, "PERMISSION_DENIED"), path
+
+
+def test_a_feedback_token_can_do_nothing_else(tmp_path: Path) -> None:
+    for name in ("page", "job"):
+        (tmp_path / name).write_text(f"token-of-{name}")
+    tokens = [{"file": "page", "feedback_only": True}, {"file": "job"}]
+    events = {**LOOP["events"], "tokens": tokens}
+    click = {"request_id": "r", "item": "lamp", "action": "click"}
+    with looping(tmp_path, features=FEATURES, serve=SERVE, events=events) as (run, _):
+        page, backend = web_of(run, "token-of-page"), web_of(run, "token-of-job")
+        for web, path, body, status in [
+            (page, "/v1/feedback?producer=shop&sequence=99", click, 200),
+            (page, "/v1/feedback?producer=shop&sequence=99", click, 200),
+            (backend, "/v1/feedback?producer=shop&sequence=1", click, 200),
+            (page, "/v1/shown", {"request_id": "r", "items": ["lamp"]}, 200),
+            (page, "/v1/events/impressions", click, 403),
+            (page, "/v1/events/orders", click, 403),
+            (page, "/v1/events/actions", {"item": "lamp", "price": 1}, 403),
+            (backend, "/v1/events/impressions", click, 200),
+        ]:
+            assert web.ask(path, body, Origin="https://shop.test").status == status, path
+        with EventsClient(run.events_address, token="token-of-page") as client:  # noqa: S106
+            client.append("actions", click)
+        unchecked = pb.AppendRequest(
+            stream="actions", json_lines=json.dumps(click).encode(), on_unusable="APPEND"
+        )
+        with grpc.insecure_channel(run.events_address) as channel:
+            stub = EventsStub(channel)
+            for method, request in [
+                (stub.Append, unchecked),
+                (stub.Describe, pb.DescribeRequest(stream="actions")),
+                (stub.Read, pb.ReadRequest(stream="impressions")),
+                (stub.Keep, pb.KeepRequest(stream="actions", consumer="page")),
+            ]:
+                with pytest.raises(grpc.RpcError) as denied:
+                    list(method(request, DEADLINE_S, credentials("token-of-page")))
+                assert denied.value.code() == grpc.StatusCode.PERMISSION_DENIED
+    assert len(records_of(tmp_path / "events" / "actions")) == 4
+    assert len(records_of(tmp_path / "events" / "impressions")) == 1
 
 
 def test_the_port_lets_nobody_in_whom_the_events_service_keeps_out() -> None:

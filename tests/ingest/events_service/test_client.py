@@ -76,8 +76,8 @@ def test_an_answer_that_is_lost_doubles_nothing(
 ) -> None:
     real, calls = EventsService._append, [0]
 
-    def forgetful(self: EventsService, request: Any) -> Any:
-        response = real(self, request)
+    def forgetful(self: EventsService, request: Any, **access: bool) -> Any:
+        response = real(self, request, **access)
         calls[0] += 1
         if calls[0] % 3:
             raise SinkError("the answer is lost")

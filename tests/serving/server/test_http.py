@@ -196,6 +196,28 @@ def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
     assert {one.headers["Access-Control-Allow-Origin"] for one in answers} == {"*"}
 
 
+def test_without_tokens_only_listed_origins_and_the_own_origin_are_served() -> None:
+    with served(origins=("https://shop.test",)) as (_, web):
+        for status, origin, more_headers in [
+            (403, "https://other.test", {"Content_Type": "text/plain"}),
+            (403, "https://shop.test.other.test", {}),
+            (403, "null", {}),
+            (403, "http://127.0.0.1:1", {"Sec_Fetch_Site": "same-site"}),
+            (403, "http://rebound.test:80", {"Host": "rebound.test:80"}),
+            (200, "https://proxy.test", {"Sec_Fetch_Site": "same-origin"}),
+            (200, f"http://{web.address}", {}),
+        ]:
+            response = web.ask("/v1/predict", USUAL, Origin=origin, **more_headers)
+            assert response.status == status, origin
+            assert "Access-Control-Allow-Origin" not in response.headers
+        page = {"Origin": "https://shop.test", "Access_Control_Request_Method": "POST"}
+        for one in (
+            web.unchecked("/v1/predict", verb="OPTIONS", **page),
+            web.ask("/v1/predict", USUAL, **page),
+        ):
+            assert (one.status, one.headers["Access-Control-Allow-Origin"]) == (200, page["Origin"])
+
+
 def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:
     with served(http_idle_timeout_s=0.05) as (_, web), closing(web.connect()) as connection:
         assert web.send(connection, "/healthz").status == 200
