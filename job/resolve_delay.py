@@ -11,6 +11,7 @@ from trilith.ingest.stream.events import live
 from trilith.job.resolve_examples import event_time_of
 from trilith.model.event_time import OffsetClock
 from trilith.model.label_delay import LabelDelay
+from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.names import WAITING
 from trilith.ps.store.opening import open_location
@@ -52,6 +53,7 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     return LabelDelay(
         round(max(delays_s) * 1e6) if delays_s else None,
         replace(time, column=columns.pop()) if columns else None,
+        USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
     )
 
 

@@ -1,9 +1,18 @@
-"""Warn about features that read the label."""
+"""Warn about features that read the label, and about delays that depend on it."""
 
 from __future__ import annotations
 
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
+import numpy as np
+
+from trilith.base.units import format_duration
+from trilith.ingest.sources.memory import MemorySource
+from trilith.job.document import ErrorLocations
+from trilith.job.resolve_delay import delay_of
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.features.rows import InputRows
 from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
@@ -29,6 +38,28 @@ def check(poll: DataPreview) -> Iterator[str]:
                         f"feature {feature.name} reads {by_way}, {reported[label]}, which is unknown at "
                         "request time: leave it out"
                     )
+
+
+def check_delays(poll: DataPreview) -> Iterator[str]:
+    """Yield a warning if one class waits much longer for its labels, so that a replay ends with it alone."""
+    delay, time = delay_of(poll.job, ErrorLocations(poll.job.document)), poll.examples.event_time
+    if not (delay and delay.known_at and isinstance(time, EventTimeSpec)) or poll.examples.explode:
+        return
+    heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
+    for columns in islice(chain(poll.first_chunks(), (one.columns for one in heads)), 1):
+        rows = InputRows(poll.examples.features.with_computed(columns)[0], np.empty(0, np.int64))
+        times, labels = time.extract(rows), poll.examples.label.extract(rows)
+        known, reasons = delay.arrivals(columns, times)
+        good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])
+        waits, is_positive = (known - times)[good], labels.reshape(rows.size, -1)[good, 0] > 0
+        if 10 <= is_positive.sum() <= len(good) - 10:
+            short, long = sorted(np.median(waits[own]) for own in (is_positive, ~is_positive))
+            # A gap of fewer than 100 records hardly moves the weights.
+            if long - short > max(short, 100 * np.ptp(times[good]) / len(good)):
+                yield (
+                    "one class waits much longer for its labels, so training ends with that class alone "
+                    f"and biases the model; also set label.delay: {format_duration(-(-waits.max() // 6e7) * 60)}"
+                )
 
 
 def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:

@@ -41,3 +41,17 @@ def test_a_saved_model_goes_on_with_its_delay(tmp_path):
     assert loaded.metrics["examples"] == len(log) + 1
     assert loaded.metrics == model.metrics
     assert np.array_equal(loaded.predict(log), model.predict(log))
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_class_that_is_known_later_gets_the_delay_that_calibrates_it(tmp_path, late, in_file):
+    log = clicks()
+    waits = np.where(log["click"].to_numpy() == late, 3_600, 10)
+    data = log = log.set_column(3, "known", [log["ts"].to_numpy() + waits])
+    if in_file:
+        pq.write_table(log, data := tmp_path / "log.parquet")
+    with pytest.warns(trilith.DataWarning, match=r"label\.delay: 1h"):
+        model_of(known_at="known").fit(data)
+    model = model_of(known_at="known", delay="1h").fit(data)
+    assert model.predict(log).mean() == pytest.approx(0.5, abs=0.1)

@@ -1,0 +1,47 @@
+"""Label times as exports write them: rounded down, or with a marker for none."""
+
+from datetime import date, datetime
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.label_delay import LabelDelay
+from trilith.model.missing import MissingTexts
+
+
+def us(text):
+    return np.array([text], "M8[us]").astype(np.int64)
+
+
+SHOWN = us("2026-03-01T10:20:30.5")
+
+
+@pytest.mark.parametrize(
+    ("known", "zone", "arrives"),
+    [
+        ("2026-03-01", None, "2026-03-02"),
+        (date(2026, 3, 1), None, "2026-03-02"),
+        (datetime.fromisoformat("2026-03-01"), None, "2026-03-02"),
+        (20260301, "Asia/Kolkata", "2026-03-01T18:30"),
+        ("2026-03-01", "America/New_York", "2026-03-02T05"),
+        ("2026-03-01 10:20", None, "2026-03-01T10:21"),
+        ("2026-03-01 10:20:30", None, "2026-03-01T10:20:31"),
+        ("2026-03-01 10:20:29", None, None),
+        ("2026-02-28", None, None),
+    ],
+)
+def test_a_time_that_was_rounded_below_its_event_is_rounded_up(known, zone, arrives):
+    delay = LabelDelay(None, EventTimeSpec("known", zone=zone))
+    found, reasons = delay.arrivals(pa.record_batch({"known": [known]}), SHOWN)
+    assert bool(reasons) == (arrives is None)
+    assert reasons or found == us(arrives)
+
+
+@pytest.mark.parametrize("marker", [-1, 0, "never", "1970-01-01", "2099-12-31", "9999-12-31"])
+def test_a_missing_marker_waits_for_the_delay(marker):
+    keys = EventTimeSpec("known"), MissingTexts((str(marker),), ())
+    columns = pa.record_batch({"known": [marker]})
+    assert LabelDelay(7, *keys).arrivals(columns, SHOWN) == (SHOWN + 7, {})
+    assert LabelDelay(None, *keys).arrivals(columns, SHOWN)[1] == {0: "label.known_at is missing"}
