@@ -28,6 +28,12 @@ _FAR_TOO_MANY, _RARE = 2.0, 0.01
 _LEAST_COMPARED = 500
 # With fewer sampled events, the interval of the hit rate is unreliable.
 _LEAST_REQUESTS = 100
+# The order of the rows explains this share of the variance of labels that are sorted, or come in blocks.
+_SORTED, _IN_BLOCKS = 0.95, 0.5
+_COPIES = (
+    "many rows repeat rows that the model has already trained on; remove the copies, and use "
+    "`passes` for epochs or `weight` for oversampling"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +58,9 @@ def latest_half(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     return together([window.metrics for window in windows[first:]]) if first > 0 else None
 
 
-def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
-    """Judge whether a model beats a constant prediction, overall and on the latest half of the examples."""
+def judge(metrics: ProgressiveMetrics) -> Verdict:
+    """Judge whether a model beats the constant and the running base rate by more than the sampling error."""
+    total, latest = metrics.totals(), latest_half(metrics.windows())
     if not total.examples:
         return Verdict(None, "No examples were trained on.")
     if total.share_of_baseline is None:
@@ -62,7 +69,7 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
             label = f"{total.click_rate:g}"
         return Verdict(None, f"All examples are {label}, so the model cannot be evaluated.")
     now = latest if latest is not None and latest.share_of_baseline is not None else total
-    is_good, was_good = _beats_baseline(now), _beats_baseline(total)
+    is_good, was_good = (own < other for own, other in map(_losses, (now, total)))
     baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
     if is_good and not was_good:
         text = (
@@ -76,14 +83,38 @@ def judge(total: MetricSummary, latest: MetricSummary | None) -> Verdict:
             f"({_compared(total)})."
         )
         return Verdict(False, text + _calibration(now, total))
+    count, own, other, margin = metrics.running.losses()
+    # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
+    is_known = count >= min(total.examples, _LEAST_COMPARED)
+    gain, compared = _losses(total)[1] - _losses(total)[0], _compared(total)
+    if is_good and is_known and not metrics.served and other - own < gain:
+        gain, compared = other - own, f"{_compared(total, (own, other))} for a running average"
+    of = "" if total.errors is None else " in squared error"
+    compared += f" (gain{of} {gain:.3g} ± {margin:.2g})" if is_known else ""
+    notes = _calibration(now, total)
+    if is_known and (gain if is_good else -gain) <= margin:
+        return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
     if is_good:
-        return Verdict(
-            True, f"Better than {baseline}: {_compared(total)}.{_calibration(now, total)}"
-        )
+        return Verdict(True, f"Better than {baseline}: {compared}.{notes}")
     rate = total.click_rate or 0.0
     guess = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
-    text = f"WORSE THAN {baseline.upper()}: {_compared(total)} for always predicting {guess}."
-    return Verdict(False, text + _calibration(now, total))
+    text = f"WORSE THAN {baseline.upper()}, which always predicts {guess}: {compared}."
+    return Verdict(False, text + notes)
+
+
+def unreliable(metrics: ProgressiveMetrics) -> str | None:
+    """Return the cause and its fix if the metrics come from the order of the rows or from copies of rows."""
+    if metrics.spec.loop is not None:
+        return None  # a joiner emits positives and negatives in bursts
+    (_, own, other, margin), share = metrics.running.losses(), metrics.running.explained()
+    is_beaten = other - own > margin
+    is_sorted = share > _SORTED and not (metrics.spec.of_numbers and is_beaten)
+    if is_sorted or (share > _IN_BLOCKS and not is_beaten and not metrics.served):
+        return (
+            "the order of the rows predicts their labels without any feature; if the rows are "
+            "sorted or grouped by label, shuffle them"
+        )
+    return _COPIES if metrics.repeats.has_copies() else None
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
@@ -104,6 +135,8 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
 
 def _of_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
+    if cause := unreliable(metrics):
+        return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
     if metrics.retrieval is None:
         return _of_predictions(metrics)
     found = _of_recommendations(metrics.retrieval)
@@ -140,8 +173,7 @@ def _of_recommendations(metrics: RetrievalMetrics) -> Verdict:
 
 
 def _of_predictions(metrics: ProgressiveMetrics) -> Verdict:
-    total = metrics.totals()
-    verdict, plain = judge(total, latest_half(metrics.windows())), metrics.plain_order()
+    total, verdict, plain = metrics.totals(), judge(metrics), metrics.plain_order()
     ranking = metrics.ranking()
     if plain is None or ranking is None or ranking.gauc is None or plain.gauc is None:
         return verdict
@@ -192,16 +224,18 @@ def describe_served(metrics: ProgressiveMetrics) -> str | None:
     return f"{text}."
 
 
-def _beats_baseline(metrics: MetricSummary) -> bool:
-    return metrics.share_of_baseline is not None and metrics.share_of_baseline < 1.0
+def _losses(metrics: MetricSummary) -> tuple[float, float]:
+    """Return the mean log loss or squared error of the model, and that of a constant prediction."""
+    if metrics.errors is None:
+        return metrics.log_loss or 0.0, metrics.base_rate_log_loss or 0.0
+    return metrics.errors.mean_square, metrics.errors.of_baseline(metrics.click_rate or 0.0) ** 2
 
 
-def _compared(metrics: MetricSummary) -> str:
-    if metrics.errors is not None and metrics.click_rate is not None:
-        baseline = metrics.errors.of_baseline(metrics.click_rate)
-        return f"root mean squared error {metrics.errors.rmse:.4g} against {baseline:.4g}"
-    loss, base = metrics.log_loss or 0.0, metrics.base_rate_log_loss or 0.0
-    return f"log loss {loss:.4f} against {base:.4f}"
+def _compared(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
+    own, other = losses or _losses(metrics)
+    if metrics.errors is not None:
+        return f"root mean squared error {own**0.5:.4g} against {other**0.5:.4g}"
+    return f"log loss {own:.4f} against {other:.4f}"
 
 
 def _calibration(metrics: MetricSummary, total: MetricSummary) -> str:
@@ -233,7 +267,7 @@ def label_metrics(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
     found = {}
     for name, own in metrics_by_label(metrics).items():
-        verdict = _of_model(own)
+        verdict = _of_model(metrics if unreliable(metrics) == _COPIES else own)
         found[name] = {
             "verdict": verdict.text,
             "verdict_good": verdict.good,

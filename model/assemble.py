@@ -251,6 +251,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         ranks=None if batch.ranks is None else batch.ranks[rows],
         exact=None if batch.exact is None else batch.exact[rows],
         served=None if batch.served is None else batch.served[rows],
+        hashes=None if batch.hashes is None else batch.hashes[rows],
     )
 
 
@@ -260,6 +261,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
     labels = [batch.labels for batch in batches if batch.labels is not None]
     weights = [batch.weights for batch in batches if batch.weights is not None]
     exact = [batch.exact for batch in batches if batch.exact is not None]
+    hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
     served = [batch.served for batch in batches if batch.served is not None]
     return replace(
         first,
@@ -274,4 +276,5 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         weights=np.concatenate(weights) if weights else None,
         exact=np.concatenate(exact) if len(exact) == len(batches) else None,
         served=np.concatenate(served) if len(served) == len(batches) else None,
+        hashes=None if first.hashes is None else np.concatenate(hashes),
     )

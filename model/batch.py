@@ -129,6 +129,7 @@ class Batch:
     exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
     ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
+    hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     """
 
     size: int
@@ -144,6 +145,7 @@ class Batch:
     exact: npt.NDArray[np.complex128] | None = None
     ranks: I64 | None = None
     served: F32 | None = None
+    hashes: U64 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
@@ -171,6 +173,7 @@ class Batch:
             self.sampling,
             None if self.exact is None else self.exact[rows],
             served=None if self.served is None else self.served[rows],
+            hashes=None if self.hashes is None else self.hashes[rows],
         )
 
 

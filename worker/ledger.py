@@ -74,6 +74,7 @@ class Ledger:
         self._metrics = metrics
         self._unscored: list[tuple[F32, F32, I64, I64, F32 | None, U64 | None]] = []
         self._unscored_served: list[tuple[F32, F32, F32, I64, F32 | None]] = []
+        self._hashes: list[tuple[U64, F32]] = []
         self._uncounted: list[pa.RecordBatch] = []
         self._uncounted_rows = 0
         self.quarantine = quarantine
@@ -279,15 +280,22 @@ class Ledger:
         name = self._metrics.spec.shown
         shown = None if name is None else batch.columns[name].fids
         if groups is not None:
-            self.metrics.update(
+            self._metrics.update(
                 probabilities, labels, batch.event_ts_us, groups, places, weights, shown
             )
-            return
-        self._unscored.append((probabilities, labels, batch.event_ts_us, places, weights, shown))
-        if len(self._unscored) * batch.size >= _SCORED_TOGETHER:
+        else:
+            self._unscored.append(
+                (probabilities, labels, batch.event_ts_us, places, weights, shown)
+            )
+        if batch.hashes is not None:
+            self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
+        if max(len(self._unscored), len(self._hashes)) * batch.size >= _SCORED_TOGETHER:
             self._count_scores()
 
     def _count_scores(self) -> None:
+        hashes, self._hashes = self._hashes, []
+        if hashes:
+            self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
         pending, self._unscored_served = self._unscored_served, []
         if pending:
             served, at_training, labels, event_ts_us, weights = zip(*pending, strict=True)

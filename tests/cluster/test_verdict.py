@@ -33,7 +33,7 @@ def entropy(rate: float) -> float:
 
 def verdict_on(*hours: tuple[float, int, int]) -> tuple[bool | None, str]:
     metrics = measured(*hours)
-    found = judge(metrics.totals(), latest_half(metrics.windows()))
+    found = judge(metrics)
     return found.good, found.text
 
 

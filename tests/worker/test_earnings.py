@@ -227,7 +227,7 @@ def with_lift(items, policy, random, first=0):
 )
 def test_a_loop_with_perfect_predictions_is_judged_by_what_it_earns(log, good, words):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", logs_all=True)))
-    metrics.update(np.float32([0.01, 0.99]), np.float32([0, 1]), np.full(2, START))
+    metrics.update(np.float32([0.01, 0.99] * 50), np.float32([0, 1] * 50), np.full(100, START))
     assert verdict_on(metrics).good
     metrics.earnings.update([log])
     verdict = verdict_on(metrics)
@@ -292,7 +292,7 @@ def test_historical_data_is_not_counted_as_the_loops_traffic(tmp_path):
 @pytest.mark.parametrize(("pending_s", "good"), [(0, None), (600, True)])
 def test_a_loss_that_includes_fake_negatives_does_not_outweigh_a_lift(pending_s, good):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", pending_s)))
-    metrics.update(np.float32([0.9, 0.9]), np.float32([0, 1]), np.full(2, START))
+    metrics.update(np.float32([0.9, 0.9] * 50), np.float32([0, 1] * 50), np.full(100, START))
     is_random = np.arange(N) % 2
     clicks = np.random.default_rng(1).random(N) < np.where(is_random, 0.2, 0.9)
     metrics.earnings.update([log_of(slates(7, 0.2), clicks[:, None], served_randomly=is_random)])

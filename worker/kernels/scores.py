@@ -1,4 +1,4 @@
-"""A kernel that accumulates a batch's losses, predictions and score histograms in one pass."""
+"""Kernels that accumulate a batch's losses, score histograms and running base rate."""
 
 from __future__ import annotations
 
@@ -69,3 +69,45 @@ def add_scores(
         store(losses, row, load(losses, row) + lost)
         store(predictions, row, load(predictions, row) + predicted)
         store(histogram, cell, load(histogram, cell) + count)
+
+
+@kernel
+def add_running_rate(
+    predictions: F64, labels: F64, weights: F64, slates: I64, binary: Int, state: F64, sums: F64
+) -> None:
+    """Predict each label from the labels of earlier slates, and compare the model's loss with that baseline's.
+
+    The baseline is the mean label, moved toward the best of four moving averages by its least-squares slope.
+    state: float64[25]. For the horizons 1, 8, 64, 512 and infinity, it holds the weight, the label sum, the
+        offset from the mean and the slope's two sums. sums: float64[8], see worker.metrics.running_rate.
+    """
+    mean = baseline = 0.0
+    for i in range(labels.shape[0]):
+        label, weight = labels[i], weights[i]
+        if i == 0 or slates[i] != slates[i - 1]:
+            mean = baseline = state[21] / state[20] if state[20] > 0 else label
+            best = 0.0
+            for k in range(0, 20, 5):
+                state[k + 2] = state[k + 1] / state[k] - mean if state[k] > 0 else 0.0
+                slope = min(state[k + 3] / (state[k + 4] + 1e-300), 0.98 if binary else 1.0)
+                if slope > 0 and slope * state[k + 3] > best:
+                    best, baseline = slope * state[k + 3], mean + slope * state[k + 2]
+        error, rate = (label - baseline) ** 2, 1.0
+        loss, own = error, (label - predictions[i]) ** 2
+        if binary:
+            smoothed = (baseline * sums[0] + 0.5) / (sums[0] + 1)
+            loss = -math.log(smoothed if label else 1 - smoothed)
+            own = -math.log(max(predictions[i] if label else 1 - predictions[i], 1e-7))
+        for k in range(0, 25, 5):
+            state[k] = state[k] * (1 - rate) + weight
+            state[k + 1] = state[k + 1] * (1 - rate) + weight * label
+            # The slope follows the last 4,000 examples.
+            state[k + 3] = state[k + 3] * 0.99975 + weight * state[k + 2] * (label - mean)
+            state[k + 4] = state[k + 4] * 0.99975 + weight * state[k + 2] ** 2
+            rate = rate / 8 if k < 15 else 0.0
+        gain = loss - own
+        sums[0] += 1
+        for k, x in enumerate(
+            (1.0, weight, loss, own, weight * gain**2, error, (label - mean) ** 2)
+        ):
+            sums[k + 1] += weight * x

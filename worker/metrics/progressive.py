@@ -16,7 +16,9 @@ from trilith.worker.metrics.groups import GroupedSums, encode
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_WINDOW, RankingMetrics, impression_keys
+from trilith.worker.metrics.repeats import Repeats
 from trilith.worker.metrics.retrieval import RetrievalMetrics
+from trilith.worker.metrics.running_rate import RunningRate
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PlainOrder
 from trilith.worker.metrics.sums import ScoreSums, logits_of, weight_units
@@ -41,7 +43,7 @@ class ProgressiveMetrics:
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
     `served` counts the examples that were scored by the prediction that was served for them.
-    `earnings` has the clicks and shown items of a closed loop.
+    `earnings` has the clicks and shown items of a closed loop. `running` and `repeats` detect inflated metrics.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -50,6 +52,7 @@ class ProgressiveMetrics:
 
     def clear(self) -> None:
         self.invalid = self.served = 0
+        self.running, self.repeats = RunningRate(), Repeats()
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
             NumberSums(1) if self.spec.of_numbers else ScoreSums(1, self.spec.total_bins)
@@ -156,16 +159,14 @@ class ProgressiveMetrics:
             names, codes = encode(groups[name])
             encoded[name] = names, codes if everything else codes[good]
         self._total.add(logits, positive, weights=units)
+        slates = (np.arange(len(good)) if records is None else records)[good]
+        counts = np.ones(len(slates), np.float32) if weights is None else weights[good]
+        self.running.add(probabilities[good], positive, counts, slates, not self.spec.of_numbers)
         for name, group in self._groups.items():
             group.update(*encoded[name], logits, positive, units)
         if self._ranking is not None:
             column = self.spec.impression_column
-            if column is not None:
-                keys = impression_keys(*encoded[column])
-            else:
-                keys = (np.arange(len(good)) if records is None else records)[good].astype(
-                    np.uint64
-                )
+            keys = slates.astype(np.uint64) if column is None else impression_keys(*encoded[column])
             plain = None
             if self._popularity is not None and shown is not None:
                 plain = self._popularity.update(shown[good], keys, positive, event_ts_us, units).T
@@ -306,6 +307,8 @@ class ProgressiveMetrics:
             )
         self.invalid += other.invalid
         self.served += other.served
+        self.running.merge(other.running)
+        self.repeats.merge(other.repeats)
         if other._at_training is not None and (own := self._windows_at_training()) is not None:
             own.merge(other._at_training)
         self._total.add_rows(other._total, _FIRST, _FIRST)
@@ -331,6 +334,8 @@ class ProgressiveMetrics:
             "spec": self.spec.to_dict(),
             "invalid": self.invalid,
             "total": self._total.to_dict(),
+            "running": self.running.to_bytes(),
+            "repeats": self.repeats.to_bytes(),
             "windows": self._windows.to_dict() if self._windows is not None else None,
             "groups": {name: group.to_dict() for name, group in self._groups.items()},
             "ranking": None if self._ranking is None else self._ranking.to_dict(),
@@ -389,6 +394,8 @@ class ProgressiveMetrics:
         else:
             self._total.load(state["total"])
             self.served = int(state.get("served", 0))
+            self.running = RunningRate(state.get("running"))
+            self.repeats = Repeats(state.get("repeats"))
         if self._windows is not None:
             if difference := changed("window_s", "lateness_s", "window_bins"):
                 resets.append(f"metrics by window ({difference})")

@@ -22,6 +22,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
+from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
 from trilith.worker.stream.negatives import sampled
 
@@ -250,6 +251,8 @@ def _prepared(
         kept = np.isin(records.places[usable], good.places)
         batch = select(batch, np.flatnonzero(kept))
         numbers = None if numbers is None else numbers[kept]
+    is_timed = not isinstance(examples.event_time, OffsetClock)
+    batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed))
     if examples.named:
         columns, _ = examples.features.with_computed(good.columns)
         texts = id_texts(examples.named, columns, examples.features.missing)

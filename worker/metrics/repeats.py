@@ -1,0 +1,78 @@
+"""Detect copies of rows from the counts of a uniform sample of the distinct rows (ADR 0110)."""
+
+from collections.abc import Sequence
+from typing import Self
+
+import numpy as np
+
+from trilith.base.arrays import F32, U64
+from trilith.ingest.stream.hashing import mixed
+from trilith.model.batch import Batch
+
+_SAMPLED = 512
+# With fewer distinct rows, in the rarer class and in all, a regular pattern of rows is no evidence.
+_LEAST_OF_CLASS, _LEAST = 30, 128
+
+
+def row_hashes(batch: Batch, *, is_timed: bool) -> U64:
+    """Return an unmixed hash of each example's features, and of its event time if that is real."""
+    words = [(batch.event_ts_us * is_timed).view(np.uint64)]
+    for column in batch.columns.values():
+        if column.offsets is None:
+            words.append(column.fids)
+        else:
+            sums = np.append(np.uint64(0), mixed(column.fids, 0).cumsum())
+            words.append(np.diff(sums[column.offsets]))
+    n, numbers = len(words), batch.dense.view(np.uint32)
+    factors = mixed(np.arange(n + numbers.shape[1], dtype=np.uint64), 0) | np.uint64(1)
+    return factors[:n] @ np.array(words, np.uint64) + numbers @ factors[n:]
+
+
+class Repeats:
+    """The smallest row hashes with their counts, as uint64[2, n], for the label 0 and for all other labels."""
+
+    def __init__(self, saved: Sequence[bytes] | None = None) -> None:
+        zero, other = saved or (b"", b"")
+        self._samples = [np.frombuffer(one, np.uint64).reshape(2, -1) for one in (zero, other)]
+
+    def add(self, hashes: U64, labels: F32) -> None:
+        # The labels 0 and 1 share a salt, so that a row with both labels has one hash.
+        hashes = mixed(hashes, (labels + (labels == 0)).view(np.uint32).astype(np.uint64))
+        for at, (known, _) in enumerate(self._samples):
+            own = hashes[((labels != 0) == at) & (len(known) < _SAMPLED or hashes <= known[-1])]
+            self._count(at, np.stack([own, np.ones_like(own)]))
+
+    def merge(self, other: Self) -> None:
+        for at, sample in enumerate(other._samples):
+            self._count(at, sample)
+
+    def _count(self, at: int, more: U64) -> None:
+        hashes, counts = np.hstack([self._samples[at], more])
+        distinct, rows = np.unique(hashes, return_inverse=True)
+        counts = np.bincount(rows, counts).astype(np.uint64)
+        self._samples[at] = np.stack([distinct[:_SAMPLED], counts[:_SAMPLED]])
+
+    def has_copies(self) -> bool:
+        """Return whether the rows of the rarer class repeat more regularly than independent events do."""
+        each = [one for one in self._samples if one.size] or self._samples
+        each = sorted(each, key=lambda one: (one.size, -int(one[0].max(initial=0))))
+        (hashes, counts), (other_hashes, others) = each[0], each[-1]
+        if len(counts) < _LEAST_OF_CLASS or sum(one.shape[1] for one in each) < _LEAST:
+            return False
+        # Oversampling repeats the rarer class evenly, and leaves the other class alone.
+        if others.mean() < min(2, counts.mean() / 1.5) and counts.std() < 0.7 * counts.mean():
+            return True
+        _, own, other = np.intersect1d(hashes, other_hashes, return_indices=True)
+        # A count that an eighth of the rows have is one of these quantiles.
+        for k in {*np.sort(counts)[:: len(counts) // 8].tolist()} - {1}:
+            fewer, rows, more = (np.count_nonzero(counts == k + step) for step in (-1, 0, 1))
+            # Independent events have rows^2 k <= fewer more (k + 1), apart from sampling error.
+            is_peak = rows**2 * k > 3 * (fewer + 2) * (more + 2) * (k + 1)
+            # A row that was observed k times with different labels is no copy.
+            observed = np.count_nonzero(counts[own] + others[other] == k) * (len(each) > 1)
+            if is_peak and rows >= max(_LEAST_OF_CLASS, len(counts) / 8, 20 * int(observed)):
+                return True
+        return False
+
+    def to_bytes(self) -> list[bytes]:
+        return [one.tobytes() for one in self._samples]

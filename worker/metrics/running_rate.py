@@ -1,0 +1,47 @@
+"""Compare a model with the running base rate, which predicts from earlier labels alone (ADR 0110)."""
+
+import math
+from typing import Self
+
+import numpy as np
+
+from trilith.base.arrays import F32, I64
+from trilith.worker.kernels.scores import add_running_rate
+
+# With fewer examples, the labels may be in order by chance.
+_LEAST_EXAMPLES = 50
+
+
+class RunningRate:
+    """The baseline's state and sums, which do not depend on the batching.
+
+    The sums are the number of examples, and then the weighted sums of: 1, the weight, the baseline's loss, the
+    model's loss, their weighted squared difference, and the squared errors of the baseline and of the mean.
+    """
+
+    def __init__(self, saved: bytes | None = None) -> None:
+        values = np.zeros(33) if saved is None else np.frombuffer(saved).reshape(33).copy()
+        self._state, self._sums = values[:25], values[25:]
+
+    def add(self, predictions: F32, labels: F32, weights: F32, slates: I64, binary: bool) -> None:
+        """Add valid examples with positive weights, in stream order. All arrays have shape [n]."""
+        p, y, w = (one.astype(np.float64) for one in (predictions, labels, weights))
+        add_running_rate(p, y, w, slates.astype(np.int64), int(binary), self._state, self._sums)
+
+    def losses(self) -> tuple[int, float, float, float]:
+        """Return the examples, the mean losses of the model and the baseline, and their difference's 95 % margin."""
+        n, weight, _, loss, own, squares = self._sums[:6].tolist()
+        spread = math.sqrt(max(squares - (loss - own) ** 2 / (n + 1), 0.0))
+        return int(n), own / (weight or 1), loss / (weight or 1), 1.96 * spread / (weight or 1)
+
+    def explained(self) -> float:
+        """Return the share of the labels' variance that their order explains."""
+        _, weight, squares, *_, error, variance = self._sums.tolist()
+        return 1 - error / variance if variance and weight**2 >= _LEAST_EXAMPLES * squares else 0.0
+
+    def merge(self, other: Self) -> None:
+        self._state += other._state
+        self._sums += other._sums
+
+    def to_bytes(self) -> bytes:
+        return self._state.tobytes() + self._sums.tobytes()
