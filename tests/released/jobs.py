@@ -63,12 +63,19 @@ _JOBS: dict[str, dict[str, Any]] = {
             "served_by": "torch",
         },
     },
+    "delayed": {
+        "label": {"column": "cooked", "delay": "1d"},
+        "features": [*_FEATURES, _HISTORY],
+        "statistics": {"of": ["recipe"], "windows": ["7d"]},
+        "model": {"kind": "fm", "dim": 4},
+    },
 }
-# The stores in each archive.
+# The stores in each archive that were trained to the end of their source.
 RELEASES = {
     "5e68cc3": ("fm", "logistic", "deepfm"),
     "146bcbb": ("fm",),
     "499ec90": ("fm", "logistic", "deepfm", "stateful", "torch"),
+    "cf08d55": (),
 }
 
 # The batch norm adds buffers, which are stored beside the parameters.

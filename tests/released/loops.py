@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from trilith import Client
 
 USERS, ITEMS = 5, 7
@@ -73,3 +75,18 @@ def send_traffic(client: Client, begin: int, end: int) -> None:
     for one in events["actions"]:
         client.feedback(one["request_id"], one["item"], event_ts_us=one["event_ts_us"])
     client.flush()
+
+
+def logged_statistics(stream: Path) -> dict[str, list[float]]:
+    """Select two statistics of a stream by name, and return them by request. Count-only records have none."""
+    from trilith.ingest.sources.log_source import LogSource
+
+    names = ["user view count 1d", "item click count 1d"]
+    source = LogSource(stream, columns=["request_id", *names], follow=False)
+    return {
+        one["request_id"]: [one[name] for name in names]
+        for part in source.partitions()
+        for chunk in source.read(part, 0)
+        for one in chunk.columns.to_pylist()
+        if one[names[0]] is not None
+    }

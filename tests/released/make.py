@@ -8,6 +8,9 @@ from __future__ import annotations
 import csv
 import getpass
 import json
+import pickle
+import pkgutil
+import re
 import shutil
 import socket
 import subprocess
@@ -15,12 +18,12 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from tests.released import exchanges, jobs, loops
+from tests.released import exchanges, jobs, loops, models
 from tests.released.jobs import LEARNED, RELEASES
 
 if TYPE_CHECKING:
@@ -31,6 +34,8 @@ HERE = Path(__file__).parent
 _TIMEOUT_S = 900.0
 # Leases record the host name, so every process of the release gets this one.
 _HOST = "release-host"
+# Definitions and pickles record a folder. They get this one, as if they came from another machine.
+_FOLDER = Path("/release-folder")
 _LAUNCHER = f"""
 import socket, sys
 from importlib.metadata import entry_points
@@ -84,6 +89,26 @@ def train(folder: Path, job: str, *options: str) -> dict[str, Any]:
     report: dict[str, Any] = json.loads(out.read_text())
     out.unlink()
     return report
+
+
+def score(folder: Path, job: str, requests: str) -> list[float]:
+    """Return the probabilities that trilith score gives to a file of requests."""
+    run(folder, "trilith", "score", job, requests, "--out", "scores.csv")
+    return take_probabilities(folder / "scores.csv")
+
+
+def take_probabilities(file: Path) -> list[float]:
+    """Return the probabilities in a CSV file, and delete the file."""
+    rows = csv.DictReader(file.read_text().splitlines())
+    file.unlink()
+    return [float(one["probability"]) for one in rows]
+
+
+@contextmanager
+def copy_of(folder: Path) -> Iterator[Path]:
+    """Yield a temporary copy of a folder."""
+    with tempfile.TemporaryDirectory() as name:
+        yield shutil.copytree(folder, Path(name) / "copy")
 
 
 def make_store(folder: Path, name: str) -> dict[str, Any]:
@@ -144,34 +169,134 @@ def make_stateful_loop(folder: Path) -> dict[str, Any]:
         examples = loop.wait_for(examples=49, timeout_s=_TIMEOUT_S).examples
     requests = [{"user": n % loops.USERS, "item": n} for n in range(loops.ITEMS)]
     (folder / "ask-loop.jsonl").write_text("".join(json.dumps(one) + "\n" for one in requests))
-    run(folder, "trilith", "score", "loop.yaml", "ask-loop.jsonl", "--out", "scores.csv")
-    scores = csv.DictReader((folder / "scores.csv").read_text().splitlines())
-    (folder / "scores.csv").unlink()
-    return {"examples": examples, "probabilities": [float(one["probability"]) for one in scores]}
+    return {"examples": examples, "probabilities": score(folder, "loop.yaml", "ask-loop.jsonl")}
+
+
+def make_delayed(folder: Path) -> dict[str, Any]:
+    """Stop a replay while labels wait. A copy then resumes, and reports the predictions that were served for them."""
+    job = "delayed.yaml"
+    (folder / job).write_text(json.dumps(jobs.store_job("delayed", "127.0.0.1:0")))
+    shutil.copy(jobs.RECORDS, folder)
+    report = train(folder, job, "--max-examples", str(LEARNED))
+    with copy_of(folder) as copy:
+        train(copy, job, "--predictions", "served.csv")
+        waiting = take_probabilities(copy / "served.csv")[: LEARNED - report["examples"]]
+    said = {key: report[key] for key in ("examples", "log_loss")}
+    return {**said, "waiting": waiting, "probabilities": score(folder, job, "ask.jsonl")}
+
+
+def make_models(folder: Path, records: list[dict[str, Any]]) -> dict[str, Any]:
+    """Save and pickle each Model. Return its results at that point and after further training."""
+    import trilith
+
+    said, module = {}, folder / "released_features.py"
+    module.write_text(models.FEATURES_MODULE)
+    write_pickle(folder, "untrained", trilith.Model(**models.MODELS["ids"]))
+    for name, arguments in models.MODELS.items():
+        # Each way of training records its own stream offsets.
+        *tables, last = records[: models.TRAINED]
+        model = trilith.Model(**arguments).fit(tables[:-50]).partial_fit(tables[-50:])
+        model.learn_one(last)
+        model.save(folder / "models" / name)
+        write_pickle(folder, name, model)
+        with copy_of(folder / "models" / name) as copy:
+            digest = train(copy, "job.yaml", "--digest")["digest"]
+        saved = models.model_results(model, records)
+        resumed = models.model_results(model.partial_fit(records[models.TRAINED :]), records)
+        said[name] = {"digest": digest, "saved": saved, "resumed": resumed}
+    module.unlink()
+    return said
+
+
+def make_estimator(folder: Path, name: str, records: list[dict[str, Any]]) -> dict[str, Any]:
+    """Pickle an estimator. Return its results at that point and after further training."""
+    estimator = pkgutil.resolve_name(f"trilith.{name}")(dim=4)
+    models.train_estimator(name, estimator, records[: models.TRAINED])
+    write_pickle(folder, name, estimator)
+    saved = models.estimator_results(name, estimator, records)
+    models.train_estimator(name, estimator, records[models.TRAINED :])
+    return {"saved": saved, "resumed": models.estimator_results(name, estimator, records)}
+
+
+def make_embeddings(folder: Path) -> dict[str, Any]:
+    """Save PyTorch modules and their optimizer. Return the embeddings at that point and after further training."""
+    import torch
+
+    from tests.released import embeddings
+
+    modules = embeddings.new_modules(seed=1)
+    optimizer = embeddings.new_optimizer(modules)
+    embeddings.train(modules, optimizer, embeddings.BEFORE)
+    folder.mkdir()
+    torch.save(modules, folder / "module.pt")
+    torch.save(modules.state_dict(), folder / "state_dict.pt")
+    torch.save(optimizer.state_dict(), folder / "optimizer.pt")
+    saved = embeddings.exported(modules)
+    embeddings.train(modules, optimizer, embeddings.AFTER)
+    return {"saved": saved, "resumed": embeddings.exported(modules)}
+
+
+def make_cf08d55(folder: Path) -> dict[str, Any]:
+    """Write the formats that cf08d55 introduced, and return their results."""
+    records = models.synthetic_records()
+    (folder / "records.json").write_text(json.dumps(records))
+    with chdir(folder):
+        return {
+            "embeddings": make_embeddings(folder / "torch"),
+            "estimators": {one: make_estimator(folder, one, records) for one in models.ESTIMATORS},
+            "models": make_models(folder, records),
+            "delayed": make_delayed(folder),
+            "loop": make_stateful_loop(folder),
+            "statistics": loops.logged_statistics(folder / "events" / "impressions"),
+        }
 
 
 def record_http(folder: Path) -> None:
     """Write the OpenAPI document and the HTTP exchanges. The server runs on a copy, so the store stays unchanged."""
     (folder / "http.yaml").write_text(json.dumps(jobs.http_job()))
     address = free_address()
-    with tempfile.TemporaryDirectory() as name:
-        copy = shutil.copytree(folder, Path(name) / "copy")
-        with served(copy, "http.yaml", "--http", address) as retry:
-            retry(lambda: exchanges.is_ready(address))
-            document = exchanges.exchange(address, "GET", "/openapi.json")["response"]
-            recorded = [exchanges.exchange(address, *one) for one in exchanges.REQUESTS]
+    with copy_of(folder) as copy, served(copy, "http.yaml", "--http", address) as retry:
+        retry(lambda: exchanges.is_ready(address))
+        document = exchanges.exchange(address, "GET", "/openapi.json")["response"]
+        recorded = [exchanges.exchange(address, *one) for one in exchanges.REQUESTS]
     (folder / "openapi.json").write_text(json.dumps(document, indent=1))
     (folder / "exchanges.json").write_text(json.dumps(recorded, indent=1))
 
 
+def write_pickle(folder: Path, name: str, value: object) -> None:
+    """Pickle a value, with the placeholder in place of the folder."""
+
+    class Pickler(pickle.Pickler):
+        def reducer_override(self, one: object) -> Any:
+            return _FOLDER.__reduce__() if isinstance(one, Path) else NotImplemented
+
+    (folder / "pickles").mkdir(exist_ok=True)
+    with (folder / "pickles" / f"{name}.pickle").open("wb") as file:
+        Pickler(file).dump(value)
+
+
+def anonymize_definition(folder: Path, store: Path) -> None:
+    """Have the release write a store's definition again, with the placeholder in place of the folder."""
+    from trilith.ps.store.definition import read_definition, write_definition
+    from trilith.ps.store.opening import open_location
+
+    location = open_location(str(store))
+    found = read_definition(location)
+    moved = _FOLDER / Path(found.folder).relative_to(folder)
+    write_definition(location, found._replace(folder=str(moved)))
+
+
 def check_anonymous(folder: Path) -> None:
     """Raise ValueError if a file contains a local path, the user name or the host name."""
-    names = [str(folder), str(HERE.parents[1]), sys.prefix, getpass.getuser(), socket.gethostname()]
+    # A pickle holds the parts of a path separately, so the search is for the name of the folder.
+    names = [folder.name, str(HERE.parents[1]), sys.prefix, getpass.getuser(), socket.gethostname()]
     # A shorter name would occur in binary data by chance.
-    private = [name.encode() for name in names if len(name) >= 4]
+    private = [re.escape(name.encode()) for name in names if len(name) >= 4]
+    # The user "root" must not match the recommender's input "roots".
+    private = [name + rb"(?![a-z])" if name.isalpha() else name for name in private]
     for file in filter(Path.is_file, folder.rglob("*")):
         content = file.read_bytes()
-        if found := [name for name in private if name in content]:
+        if found := [name for name in private if re.search(name, content)]:
             raise ValueError(f"{file.relative_to(folder)} contains {found}; leave it out")
 
 
@@ -192,8 +317,12 @@ def main(release: str) -> None:
                 record_http(folder)
             elif "logistic" in stores:
                 said["loop"] = make_loop(folder)
-        for unneeded in ("runs", "__pycache__"):
-            shutil.rmtree(folder / unneeded, ignore_errors=True)
+            elif release == "cf08d55":
+                said |= make_cf08d55(folder)
+        for unneeded in [*folder.glob("runs"), *folder.rglob("__pycache__")]:
+            shutil.rmtree(unneeded)
+        for definition in list(folder.rglob("model.definition")):
+            anonymize_definition(folder, definition.parent)
         # This file holds the address of the stopped events service, which tests must not contact.
         (folder / "events" / ".service").unlink(missing_ok=True)
         (folder / "said.json").write_text(json.dumps(said, indent=1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -16,8 +16,9 @@ from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
 from tests.released.archives import records_of, unpacked
+from tests.released.commands import learned, scores, verify
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
-from tests.released.loops import ITEMS, USERS, happened, send_traffic
+from tests.released.loops import ITEMS, USERS, happened, logged_statistics, send_traffic
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.streams import LogStreams
 from trilith.job import load_job
@@ -40,23 +41,6 @@ CLICKED = range(0, 85, 3)
 ITEM_SLOT = 2
 
 
-def learned(folder: Path, name: str, *arguments: object) -> dict[str, Any]:
-    """Run trilith train on a job, and return its JSON report."""
-    out = folder / "out.json"
-    result = run("train", folder / f"{name}.yaml", "--quiet", "--json", out, *arguments)
-    assert result.exit_code == 0, result.output
-    found: dict[str, Any] = json.loads(out.read_text())
-    return found
-
-
-def scores(folder: Path, name: str, requests: str) -> list[float]:
-    """Run trilith score on a file of requests, and return the probabilities."""
-    out = folder / "scores.csv"
-    result = run("score", folder / f"{name}.yaml", folder / requests, "--out", out)
-    assert result.exit_code == 0, result.output
-    return [float(row["probability"]) for row in rows(out)]
-
-
 def item_counts(store: Path, out: Path) -> dict[int, tuple[int, int]]:
     """Export the newest checkpoint to `out`, and return the views and clicks of each item."""
     listed = json.loads(admin("snapshot", "list", "--target", store, "--json").stdout)
@@ -68,12 +52,6 @@ def item_counts(store: Path, out: Path) -> dict[int, tuple[int, int]]:
         for one in pq.read_table(out / "statistics.parquet").to_pylist()
         if one["slot"] == ITEM_SLOT
     }
-
-
-def verify(store: Path) -> None:
-    """Check every file of every checkpoint in a store."""
-    result = admin("verify", "--target", store)
-    assert result.exit_code == 0, result.output
 
 
 def finish_loop(folder: Path, examples_before: int) -> None:
@@ -155,8 +133,11 @@ def test_released_events_are_joined_and_learned_from_where_the_release_stopped(
     finish_loop(tmp_path, said["examples"])
 
 
-def test_the_store_of_a_released_loop_is_served_as_it_was_and_resumes(tmp_path: Path) -> None:
-    said = unpacked("499ec90", tmp_path)["loop"]
+@pytest.mark.parametrize("release", ["499ec90", "cf08d55"])
+def test_the_store_of_a_released_loop_is_served_as_it_was_and_resumes(
+    release: str, tmp_path: Path
+) -> None:
+    said = unpacked(release, tmp_path)["loop"]
     verify(tmp_path / "stores" / "loop")
     found = scores(tmp_path, "loop", "ask-loop.jsonl")
     assert found == pytest.approx(said["probabilities"], abs=1e-6)
@@ -187,3 +168,35 @@ def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
     assert histories == {
         user: [n % ITEMS for n in reversed(CLICKED) if n % USERS == user] for user in range(USERS)
     }
+
+
+def test_packed_statistics_in_a_released_log_and_joiner_reach_the_examples(tmp_path: Path) -> None:
+    served = unpacked("cf08d55", tmp_path)["statistics"]
+    assert logged_statistics(tmp_path / "events" / "impressions") == served
+    assert len(logged_statistics(tmp_path / "events" / "examples")) < len(served)
+    result = run("join", tmp_path / "loop.yaml", "--to-end")
+    assert result.exit_code == 0, result.output
+    assert logged_statistics(tmp_path / "events" / "examples") == served
+    resumed = learned(tmp_path, "loop")
+    assert (resumed["examples"], resumed["quarantined"]) == (len(served), 0)
+
+
+def test_labels_that_wait_in_a_released_store_get_the_served_predictions(tmp_path: Path) -> None:
+    said = unpacked("cf08d55", tmp_path)["delayed"]
+    verify(tmp_path / "stores" / "delayed")
+    found = scores(tmp_path, "delayed", "ask.jsonl")
+    assert found == pytest.approx(said["probabilities"], abs=1e-6)
+    resumed = learned(tmp_path, "delayed", "--predictions", tmp_path / "served.csv")
+    assert (resumed["examples_before"], resumed["examples"]) == (said["examples"], RECORDED)
+    assert resumed["quarantined"] == 0
+    served = [float(row["probability"]) for row in rows(tmp_path / "served.csv")]
+    assert served[: len(said["waiting"])] == pytest.approx(said["waiting"], abs=1e-6)
+    verify(tmp_path / "stores" / "delayed")
+
+
+def test_a_released_store_opens_without_its_job_file(tmp_path: Path) -> None:
+    said = unpacked("cf08d55", tmp_path)["delayed"]
+    (tmp_path / "delayed.yaml").unlink()
+    model = trilith.load(tmp_path / "stores" / "delayed")
+    assert model.metrics["log_loss"] == said["log_loss"]
+    assert model.predict(tmp_path / "ask.jsonl") == pytest.approx(said["probabilities"], abs=1e-6)

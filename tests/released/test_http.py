@@ -10,7 +10,7 @@ import pytest
 
 from tests.conditions import until
 from tests.e2e.serving import serving
-from tests.released.archives import records_of, unpacked
+from tests.released.archives import assert_matches, records_of, unpacked
 from tests.released.exchanges import exchange, is_ready
 from trilith.job import load_job
 from trilith.job.planner import resolve
@@ -20,9 +20,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = pytest.mark.system
-
-# These members depend on the run or are meant for people, so only their types must match.
-VARIABLE = {"staleness_s", "generation", "epoch", "message"}
 
 
 @pytest.fixture(scope="module", params=["499ec90"])
@@ -59,26 +56,6 @@ def test_released_requests_get_the_released_responses(server: tuple[str, Path]) 
     assert [one["n"] for one in records_of(folder / "received" / "orders")] == [1, 2, 3, 4, 5]
     actions = records_of(folder / "received" / "actions")
     assert [(one["action"], one["value"]) for one in actions] == [("click", 1), ("rate", 4)]
-
-
-def assert_matches(found: Any, recorded: Any, where: str) -> None:
-    """Compare JSON values. Objects may have gained members, and floats may differ by rounding."""
-    assert type(found) is type(recorded), where
-    if isinstance(recorded, dict):
-        assert recorded.keys() <= found.keys(), where
-        for key, value in recorded.items():
-            if key in VARIABLE:
-                assert type(found[key]) is type(value), f"{where}.{key}"
-            else:
-                assert_matches(found[key], value, f"{where}.{key}")
-    elif isinstance(recorded, list):
-        assert len(found) == len(recorded), where
-        for index, pair in enumerate(zip(found, recorded, strict=True)):
-            assert_matches(*pair, f"{where}[{index}]")
-    elif isinstance(recorded, float):
-        assert found == pytest.approx(recorded, abs=1e-6), where
-    else:
-        assert found == recorded, where
 
 
 def facts(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:

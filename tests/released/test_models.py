@@ -1,0 +1,73 @@
+"""The Models that a release saved or pickled open, train further, and can be saved again. Warnings are errors."""
+
+import json
+import pickle
+import sys
+
+import pytest
+
+import trilith
+from tests.released.archives import assert_matches, assert_resumed, unpacked, unpickled
+from tests.released.commands import learned, verify
+from tests.released.models import MODELS, TRAINED, model_results
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture
+def archive(tmp_path, monkeypatch):
+    """Yield the recorded results and the records. Each test must find the computed feature's module itself."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    said = unpacked("cf08d55", tmp_path)["models"]
+    yield said, json.loads((tmp_path / "records.json").read_text())
+    sys.modules.pop("released_features", None)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_released_folder_opens_resumes_and_is_saved_again(name, archive, tmp_path):
+    said, records = archive
+    folder = tmp_path / "models" / name
+    verify(folder / "store")
+    model = trilith.load(folder)
+    assert_matches(model_results(model, records), said[name]["saved"], name)
+
+    resumed = model_results(model.partial_fit(records[TRAINED:]), records)
+    assert_resumed(resumed, said[name])
+    model.save(folder)
+    verify(folder / "store")
+    assert_matches(model_results(trilith.load(folder), records), resumed, name)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_released_pickle_opens_whole_and_resumes(name, archive, tmp_path):
+    said, records = archive
+    if name == "computed":  # A pickle holds no code.
+        sys.path.append(str(tmp_path / "models" / name))
+    model = unpickled(tmp_path, name)
+    assert_matches(model_results(model, records), said[name]["saved"], name)
+    # The digest also covers state that predictions do not use, such as the optimizer's.
+    model.save(tmp_path / "copy")
+    assert learned(tmp_path / "copy", "job", "--digest")["digest"] == said[name]["digest"]
+
+    resumed = model_results(model.partial_fit(records[TRAINED:]), records)
+    assert_resumed(resumed, said[name])
+    again = pickle.loads(pickle.dumps(model))  # noqa: S301
+    assert_matches(model_results(again, records), resumed, name)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_job_of_a_released_folder_restores_the_whole_model(name, archive, tmp_path):
+    said, _ = archive
+    report = learned(tmp_path / "models" / name, "job", "--digest")
+    assert (report["examples_before"], report["digest"]) == (TRAINED, said[name]["digest"])
+
+
+def test_the_store_of_a_moved_folder_finds_its_module_and_ids(archive, tmp_path):
+    said, records = archive
+    model = trilith.load(tmp_path / "models" / "computed" / "store")
+    assert_matches(model_results(model, records), said["computed"]["saved"], "computed")
+
+
+def test_a_model_that_was_pickled_before_training_can_be_trained(archive, tmp_path):
+    _, records = archive
+    assert unpickled(tmp_path, "untrained").fit(records).metrics["examples"] == len(records)
