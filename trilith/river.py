@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import TYPE_CHECKING, Any
 
 import trilith
-from trilith.api.errors import warn
 
 try:
     from river import base
@@ -15,7 +15,7 @@ except ModuleNotFoundError as error:
     ) from error
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
+    from collections.abc import Callable, Hashable, Mapping
 
 __all__ = ["Classifier", "Regressor"]
 
@@ -42,22 +42,25 @@ class _Estimator(base.Estimator):
         self.keys = keys
         keys = {"loss": self._loss, "seed": seed, **keys}
         self.model = trilith.Model(kind, label=_LABEL, time=time, features=features, **keys)
-        self._first_names: set[str] | None = None
-        self._warned = False
 
-    def _learn(self, x: Mapping[Hashable, Any], y: Any) -> None:
-        record = _record(x)
-        self.model.learn_one(record, y)
-        if self.features is not None or self._warned:
-            return
-        if self._first_names is None:
-            self._first_names = set(record)
-        elif new := record.keys() - self._first_names:
-            self._warned = True
-            warn(
-                f"features that the first record did not have are ignored, such as {min(new)!r}; "
-                "list all features in `features`"
-            )
+    @property
+    def model(self) -> trilith.Model:
+        return self._model()
+
+    @model.setter
+    def model(self, model: trilith.Model) -> None:
+        # River adds up all arrays that it reaches outside of functions, even reserved address space.
+        self._model: Callable[[], trilith.Model] = lambda: model
+
+    def __sizeof__(self) -> int:
+        return len(pickle.dumps(self.model))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_model": None, "model": self.model}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        self.__dict__.update(state)
+        self.model = self.__dict__.pop("model")
 
 
 def _record(x: Mapping[Hashable, Any]) -> dict[str, Any]:
@@ -85,7 +88,7 @@ class Classifier(_Estimator, base.Classifier):
         """Train on one example, whose label is True or False."""
         if y not in (False, True):
             raise ValueError(f"the label of a binary classifier must be True or False, not {y!r}")
-        self._learn(x, bool(y))
+        self.model.learn_one(_record(x), bool(y))
 
     def predict_proba_one(self, x: Mapping[Hashable, Any]) -> dict[bool, float]:
         """Return the probabilities of False and True."""
@@ -109,7 +112,7 @@ class Regressor(_Estimator, base.Regressor):
 
     def learn_one(self, x: Mapping[Hashable, Any], y: float) -> None:
         """Train on one example."""
-        self._learn(x, y)
+        self.model.learn_one(_record(x), y)
 
     def predict_one(self, x: Mapping[Hashable, Any]) -> float:
         """Return the predicted number."""

@@ -176,7 +176,7 @@ def _weights(sample_weight: Any, rows: int) -> NDArray[np.float64]:
 class Classifier(ClassifierMixin, _Estimator):
     """A binary classifier for scikit-learn's pipelines and model selection.
 
-    Integer, string, boolean and categorical columns are IDs, and float columns are numbers. NaN is a missing value.
+    The kinds of the features are inferred as in `trilith.Model`. NaN is a missing value.
     The columns of an array are named x0, x1 and so on.
 
     Args:

@@ -37,8 +37,8 @@ _SUSPECTS = re.compile(
 )
 # An unfilled template placeholder.
 _TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
-# Integers as a spreadsheet formats them: 1.23457E+11 and 1,234.
-_FORMATTED = re.compile(r"-?[0-9](?:\.[0-9]+)?E\+[0-9]+|-?[1-9][0-9]{0,2}(?:,[0-9]{3})+")
+# Integers as a spreadsheet or pandas formats them: 1.23457E+11, 1.5e+18 and 1,234.
+_FORMATTED = re.compile(r"-?\d(?:\.\d+)?(?:E\+\d+|e\+1[6-9])|-?[1-9]\d{0,2}(?:,\d{3})+")
 # Matches every ID that may be worth a note, apart from the most frequent one.
 _ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
 # One ID stands out if there are this many others, it has this share of all values, and this multiple of the next one's count.
@@ -53,13 +53,24 @@ _HOW = "a `computed` column can normalize them"
 
 
 def check(poll: DataPreview) -> Iterator[str]:
-    """Return warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
+    """Yield warnings about suspicious IDs in the first records, such as placeholders or stray spaces."""
     sample, explode = IdSample(poll.examples.features), poll.examples.explode
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         first = records.slice(0, _MOST_RECORDS)
+        yield from rounded_ids(poll.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             sample.add(first if explode is None else explode.explode(first).columns)
-    return sample.notes()
+    yield from sample.notes()
+
+
+def rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
+    """Yield a warning for each column of IDs with floats that are too large to be exact integers."""
+    ids = {one.column for one in spec.features if isinstance(one, ValueFeature)}
+    for name, kind in zip(records.schema.names, records.schema.types, strict=True):
+        if name in ids and pa.types.is_floating(kind):
+            values = np.asarray(records[name])
+            if (np.abs(values) >= 2 / np.finfo(values.dtype).eps).any():
+                yield f"{name} has floats too large to be exact IDs; read it as integers or strings"
 
 
 class IdSample:

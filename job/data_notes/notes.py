@@ -91,4 +91,4 @@ def data_notes(
 ) -> list[str]:
     """Return one-line warnings about the first records."""
     preview = DataPreview(job, examples, list(first_records(source)), source, workers)
-    return [note for check in _CHECKS for note in check(preview)]
+    return [*dict.fromkeys(note for check in _CHECKS for note in check(preview))]

@@ -60,7 +60,7 @@ def test_every_container_gives_the_same_model(tmp_path):
 
 
 def test_kinds_come_from_the_types():
-    table = clicks(100).append_column("image", [[[0.5, 1.0, 2.0]] * 100])
+    table = clicks(80).append_column("image", [[[0.5, 1.0, 2.0]] * 80])
     model = trilith.Model("deepfm", label="click", time="ts").fit(table)
     assert {one["name"]: one["kind"] for one in model.settings["features"]} == {
         **dict.fromkeys(["user", "item", "slate"], "categorical"),

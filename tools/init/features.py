@@ -1,4 +1,4 @@
-"""Infer the kind of feature that each column becomes."""
+"""Infer the kind of feature that each column becomes, for `trilith init`, Model and its adapters."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.model.arrow import is_list, lists_of, plain
+from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect, ranks, vocabulary
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 
@@ -25,9 +27,12 @@ _QUANTITIES = vocabulary(
 _CATEGORIES = vocabulary(
     "type category cat class group country region city device os app channel brand"
 )
+_LAST_OF_IDS = _CATEGORIES | {"num", "i"}
 _POSITIONS = vocabulary("position pos slot")
 # An integer column with at most this many values is treated as categorical.
 _FEW = 24
+# Ends the reason for a kind that the data does not decide.
+UNSURE = "; a guess, which --kind overrides"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +41,29 @@ class Feature:
 
     entry: dict[str, Any]
     reason: str
+
+
+def typed_kind(column: Any) -> tuple[dict[str, Any], bool]:
+    """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
+    kind = column.type
+    if is_list(kind):
+        sizes = np.diff(lists_of(plain(column)).offsets)
+        size = int(sizes.max(initial=1))
+        if pt.is_floating(kind.value_type) and (sizes == size).sum() >= 0.9 * (sizes > 0).sum():
+            return {"kind": "vector", "size": size}, True
+        return {"kind": "multi_valued"}, True
+    if pt.is_floating(kind) or pt.is_decimal(kind):
+        return {"kind": "numeric"}, bool(np.nan_to_num(np.modf(numbers_of(column).values)[0]).any())
+    return {"kind": "categorical"}, pt.is_dictionary(kind) or pt.is_nested(kind)
+
+
+def other_role(name: str) -> str | None:
+    """Return why a column's name rules it out as a default feature, or None."""
+    if re.fullmatch(r"__index_level_\d+__|Unnamed: 0(\.\d+)?", name):
+        return "it is the index that pandas stored"
+    if re.search(r"(?i)propensity|(?<![a-z])pscore|^(sampled|greedy)_score$", name):
+        return "it describes the logging policy, not the request"
+    return None
 
 
 def why_useless(column: Profile, *, is_complete: bool) -> str | None:
@@ -49,8 +77,8 @@ def why_useless(column: Profile, *, is_complete: bool) -> str | None:
         return "it is empty"
     if distinct == 1 and column.present.all():
         return "it is constant"
-    if column.has_word(vocabulary("propensity pscore")):
-        return "it describes the logging policy, not the request"
+    if role := other_role(column.name):
+        return role
     # IDs that recur in a large file may hardly repeat in a sample of it.
     if (
         distinct < (0.95 if is_complete else 0.998) * count
@@ -116,49 +144,53 @@ def clock_features(times: Times, target: F64 | None) -> list[Feature]:
 
 def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
     distinct = f"{len(column.values):,} values"
+    typed, is_decided = typed_kind(column.column)
     if column.is_list:
         sizes = {len(one) for one in column.lists if one}
-        if len(sizes) == 1 and _has_fractions(column) and column.list_separator is None:
+        is_printed = len(sizes) == 1 and _has_fractions(column) and column.list_separator is None
+        if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"
         return "multi_valued", "lists"
     numbers = column.numbers
     if numbers is None:
-        if _is_prose(column):
-            return "multi_valued", "text, split into words (kind: text uses a sentence encoder)"
-        return "categorical", distinct
-    if column.is_id or any(re.fullmatch(r"0\d+", one) for one in column.values[:1_000]):
+        if column.values and _is_prose(column):
+            return "multi_valued", f"text, split into words (kind: text uses an encoder){UNSURE}"
+        return typed["kind"], distinct
+    is_padded = any(re.fullmatch(r"0\d+", one) for one in column.values[:1_000])
+    if not is_decided and (column.is_id or is_padded):
         return "categorical", f"IDs, {distinct}"
     given = numbers[~np.isnan(numbers)]
     spread = f"from {given.min():g} to {given.max():g}"
     if (given % 1 != 0).any() or pt.is_duration(column.column.type):
         return "numeric", f"numbers {spread}"
-    if column.has_word(_QUANTITIES) and len(column.values) > 2:
+    is_quantity = column.has_word(_QUANTITIES) and column.words[-1] not in _LAST_OF_IDS
+    if is_quantity and len(column.values) > 2:
         return "numeric", f"quantities {spread}"
-    if len(column.values) <= _FEW or column.has_word(_CATEGORIES):
-        return "categorical", distinct
-    if _are_codes(numbers, target):
+    if target is not None and _have_own_labels(numbers, target):
         return "categorical", f"integers that behave like IDs, {distinct}"
-    return "numeric", f"integers {spread}"
+    if len(column.values) <= _FEW or column.has_word(_CATEGORIES) or _are_irregular(given):
+        return "categorical", distinct + (UNSURE if typed["kind"] == "numeric" else "")
+    return "numeric", f"integers {spread}{UNSURE}"
 
 
-def _are_codes(numbers: F64, target: F64 | None) -> bool:
-    """Return whether neighboring integers are unrelated, in their frequency or in their mean label."""
-    known = ~np.isnan(numbers)
-    values, counts = np.unique(numbers[known], return_counts=True)
+def _are_irregular(numbers: F64) -> bool:
+    """Return whether neighboring integers are far apart, or unrelated in their frequency."""
+    values, counts = np.unique(numbers, return_counts=True)
     # For a smooth distribution, each term is chi-squared with a median of 0.45.
-    if np.median(np.diff(counts) ** 2 / (counts[1:] + counts[:-1])) > 2:
-        return True
-    if values[0] >= 10_000 and np.median(np.diff(values)) > 10 and counts.mean() > 3:
-        return True
-    if target is None:
+    terms = np.diff(counts) ** 2 / (counts[1:] + counts[:-1])
+    is_sparse = values[0] >= 10_000 and np.median(np.diff(values)) > 10 and counts.mean() > 3
+    return bool(is_sparse or np.median(terms) > 2)
+
+
+def _have_own_labels(numbers: F64, target: F64) -> bool:
+    """Return whether single integers explain the label far better than ranges of them do."""
+    known = np.isfinite(numbers + target)
+    values, codes = np.unique(numbers[known], return_inverse=True)
+    if len(values) < 8:
         return False
-    known &= ~np.isnan(target)
-    if not known.any():
-        return False
-    bins = np.unique((ranks(numbers[known]) * 16).astype(np.int64), return_inverse=True)[1]
-    residuals = target[known] - (np.bincount(bins, target[known]) / np.bincount(bins))[bins]
-    explained, z = effect(numbers[known].astype(np.int64), residuals)
-    return z > 5 and explained > 0.01
+    bins = (ranks(numbers[known]) * np.clip(len(values) // 4, 3, 16)).astype(np.int64)
+    explained, z = effect(codes, target[known])
+    return z > 5 and explained > max(0.01, 2 * effect(bins, target[known])[0])
 
 
 def _has_fractions(column: Profile) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.input_data import TableData, passes_wanted
+from trilith.api.model_keys import Guesses
 from trilith.api.progress_line import progress_line
 from trilith.ingest.errors import RecordsError
 from trilith.tools.inline.choices import InlineChooser
@@ -27,7 +28,8 @@ _FEW_ROWS = 32
 class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
 
-    def __init__(self, keys: Keys, job: LoadedJob, engine: InlineEngine) -> None:
+    def __init__(self, keys: Keys, job: LoadedJob, engine: InlineEngine, given: Keys) -> None:
+        self.guesses = Guesses(given, keys)
         self.keys, self.job, self.engine = keys, job, engine
         self.label = engine.plan.examples.label.columns[0]
         self._single: SingleRecords | None = None
@@ -62,7 +64,9 @@ class Fitted:
             return
         is_few = not is_first and rows is not None and rows < _FEW_ROWS
         passes, records = plan.train.passes, engine.shards[0].trained.records
+        self.guesses.records = None
         if isinstance(data, TableData):
+            self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
             source = data.source(self.job, plan, f"-{records}" if is_few else "")
             passes = passes_wanted(self.job, source, data.frame.rows, engine.shards[0].positions())
         else:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
+from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.model_keys import job_of, with_kinds, with_tables_as_source
 from trilith.ingest.arrow import one_batch
@@ -18,6 +19,7 @@ from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.passes import passes_done
 from trilith.ingest.sources.stored_columns import locate
+from trilith.job.data_notes.ids import rounded_ids
 from trilith.job.definition import definition_of
 from trilith.job.document import ErrorLocations, url_or_path
 from trilith.job.job_columns import named_columns
@@ -30,6 +32,7 @@ from trilith.job.resolve_examples import event_time_of
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
 from trilith.model.features.rows import InputRows
+from trilith.model.recommender.events import EventWeights
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.tools.init.sample import FormatOptions, sample_of
@@ -44,8 +47,8 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.model.assemble import ExampleSpec
 
-# The rows from which a column's kind is inferred, if its type does not tell.
-_SAMPLED_ROWS = 1_000
+# The evenly spaced slices from which a column's kind is inferred, if its type does not tell.
+_SLICES, _SLICE_ROWS = 20, 1_000
 # Metrics windows with their seconds. The first that needs at most _MOST_WINDOWS for the data is used.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
 _MOST_WINDOWS = 500
@@ -117,8 +120,12 @@ class TableData:
         draw = job.settings.negatives and job.settings.negatives.draw
         names = [*source_columns(plan.examples, plan.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
+        for name in self._omitted(plan.examples, names):
+            self.frame.add(name, pa.nulls(self.frame.rows))
         self._check(names)
         source = self._source(job, [*names, *plan.examples.optional_columns])
+        for note in rounded_ids(plan.examples.features, source.table):
+            warn(note)
         source.name += suffix
         return self._with_negatives(job, source)
 
@@ -134,7 +141,30 @@ class TableData:
         table = self.frame.table(reader.columns)
         for name in (name for name in reader.columns if not self._has(name)):
             table = table.append_column(name, pa.nulls(table.num_rows))
+        for note in rounded_ids(examples.features, table):
+            warn(note)
         return reader, MemorySource(table, reader.columns).read("", 0)
+
+    def fractions(self, names: Iterable[str]) -> dict[str, float | None]:
+        """Return a record of all columns, with the largest fractional part of the floats among `names`."""
+        table = self.frame.table(names)
+        floats = (one.name for one in table.schema if pa.types.is_floating(one.type))
+        found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
+        return dict.fromkeys(self.frame.names) | found
+
+    def _omitted(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
+        """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
+        unknown, label, may = {*self.frame.names} - {*names}, examples.label, _optional(examples)
+        if isinstance(label, EventWeights) and self._has(label.column):
+            users = {label.user, label.guest or label.user}
+            if any(map(self._has, users)):
+                may |= users
+            elif any(map(self._has, may)):
+                # Repeated items beside an unknown column are events whose user has another name.
+                is_catalog = len(self._whole(label.column)[0].unique()) == self.frame.rows
+                may |= {*label.columns} if is_catalog or not unknown else set()
+        may -= {one["name"] for one in self._keys.get("features", ()) if "kind" not in one}
+        return [one for one in sorted(may) if not (self._has(one) or did_you_mean(one, unknown))]
 
     def _source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
         table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
@@ -147,15 +177,17 @@ class TableData:
         draw = job.settings.negatives and job.settings.negatives.draw
         return with_negatives(source, draw) if draw else source
 
-    def _whole(self, name: str, rows: int | None = None) -> pa.RecordBatch:
-        table = self.frame.table([name]).slice(0, rows)
+    def _whole(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
+        table = self.frame.table([name]) if part is None else part
         return MemorySource(table, [name]).selected(one_batch(table))
 
     def _sample(self, name: str) -> Any:
-        table = self.frame.table([name])
+        table, rows = self.frame.table([name]), self.frame.rows
+        starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
+        table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
         if name in table.column_names and pa.types.is_dictionary(table[name].type):
-            return table[name].slice(0, _SAMPLED_ROWS).combine_chunks()  # a source would decode it
-        return self._whole(name, _SAMPLED_ROWS).column(0) if self._has(name) else None
+            return table[name].combine_chunks()  # a source would decode it
+        return self._whole(name, table).column(0) if self._has(name) else None
 
     def _has(self, name: str) -> bool:
         fields: Any = self.frame.table([name]).schema

@@ -6,6 +6,7 @@ import html
 import json
 import os
 import uuid
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -30,7 +31,7 @@ from trilith.api.model_keys import (
 )
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError
+from trilith.base.errors import SpecError, TrilithError
 from trilith.cluster.verdict import verdict_on
 from trilith.ingest.errors import RecordsError
 from trilith.job.intercept import INTERCEPT
@@ -63,6 +64,8 @@ if TYPE_CHECKING:
 _OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})
 # The metrics of parallel training, which the report of a Model leaves out.
 _OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
+# Features are inferred again within the first single records. Each revision retrains on them.
+_FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 
 
 class Model:
@@ -80,8 +83,8 @@ class Model:
     label: The column to predict, or the `label` section. A list of these gives a multi-task model.
     time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
     features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
-        all other columns except timestamps. Without a kind, floats and durations are numeric, lists of floats are vectors,
-        other lists are multi-valued, and everything else, including integers, is categorical.
+        all columns without another role, except times. A missing kind is inferred as by `trilith init`. In doubt,
+        floats are numeric and integers and strings are categorical, with a DataWarning. See `settings`.
     keys: Other keys of a job file, such as `statistics="auto"`. Keys of its `model`, `label` and `train`
         sections can be passed directly, such as `dim=16`, `loss="squared"` or `passes=2`.
 
@@ -266,8 +269,7 @@ class Model:
         fitted, record = self._fitted or self._first_record(x), _record(x)
         if y is not None:
             record.update(y if isinstance(y, dict) else {fitted.label: y})
-        fitted.single.learn(record)
-        self._fitted = fitted
+        self._fitted = self._learned(fitted, record)
 
     @property
     def metrics(self) -> dict[str, Any]:
@@ -384,7 +386,7 @@ class Model:
             keys, copy = state["model"]
             job = job_of(with_tables_as_source(keys), self._folder)
             engine = saving.from_copy(resolve(job, source=NoSource()), copy, SystemClock())
-            self._fitted = Fitted(keys, job, engine)
+            self._fitted = Fitted(keys, job, engine, self._given)
 
     @property
     def _keys(self) -> Keys:
@@ -432,7 +434,28 @@ class Model:
         plan = opened.plan(job_of(with_tables_as_source(keys) | store, self._folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         job = job_of(with_tables_as_source(keys), self._folder)
-        return Fitted(keys, job, saving.new_engine(plan, SystemClock(), warn))
+        return Fitted(keys, job, saving.new_engine(plan, SystemClock(), warn), self._given)
+
+    def _learned(self, fitted: Fitted, x: dict[str, Any]) -> Fitted:
+        """Train on a record. Return `fitted`, or a retrained model if its first records show other features."""
+        guesses, odd = fitted.guesses, fitted.guesses.contradicted(x)
+        records = [] if self._fitted is None else guesses.records
+        is_last = len(records or ()) + 1 == _FIRST_RECORDS
+        if records and (odd or is_last) and guesses.revisions < _MOST_REVISIONS:
+            guesses.revisions += 1
+            with suppress(TrilithError):  # the features then stay, and report() warns
+                data = TableData([*records, x], self._given, self._folder)
+                if data.keys_with_kinds()["features"] != fitted.keys["features"]:
+                    new = self._new(data)
+                    for one in records:
+                        new.single.learn(one)
+                    fitted, new.guesses.revisions = new, guesses.revisions
+                fitted.guesses.names |= {*data.frame.names}
+                fitted.guesses.ids, odd = fitted.guesses.ids - (odd & guesses.ids), set()
+        guesses.report(odd)
+        fitted.single.learn(x)
+        fitted.guesses.records = None if records is None or is_last else [*records, deepcopy(x)]
+        return fitted
 
     def _untrained_for(self, records: list[dict[str, Any]]) -> Fitted:
         """Return a cached untrained model. Its feature kinds do not bind the first training."""
@@ -467,7 +490,7 @@ def load(
     engine.ids.values.update(saved_model.read_ids(found))
     keys, model = _as_given(found.keys), Model.__new__(Model)
     model.__setstate__({"given": keys, "folder": found.folder, "model": None})
-    model._fitted = Fitted(keys, loaded, engine)  # noqa: SLF001
+    model._fitted = Fitted(keys, loaded, engine, keys)  # noqa: SLF001
     return model
 
 

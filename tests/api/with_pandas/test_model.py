@@ -32,7 +32,7 @@ COLUMNS = {
     "huge": ("categorical", ITEM.map(lambda one: int(one) - 2**70)),
     "uuid": ("categorical", ITEM.map(lambda one: uuid.UUID(int=int(one)))),
     "time of day": ("categorical", ITEM.map(dt.time)),
-    "duration": ("numeric", pd.to_timedelta(ITEM % 2, "D")),
+    "duration": ("numeric", pd.to_timedelta(ITEM % 2, "ms")),
     "list": ("multi_valued", ITEM.map(lambda one: [one, one + 2])),
     "set": ("multi_valued", ITEM.map(lambda one: {one, one + 2})),
     "vector": ("vector", ITEM.map(lambda one: np.array([one % 2, 0.1], np.float32))),
@@ -85,8 +85,8 @@ def test_the_index_can_hold_the_time_in_any_order():
 
 def test_ids_that_pandas_made_floats_are_reported():
     data = CLICKS.assign(item=ITEM.mask(ITEM == 5))
-    with pytest.warns(trilith.DataWarning, match="item has only integers and missing values"):
-        Model(label="y").fit(data)
+    with pytest.warns(trilith.DataWarning, match="item: inferred as categorical"):
+        assert kinds(Model(label="y").fit(data))["item"] == "categorical"
     model = Model(label="y", features={"item": "categorical"}).fit(data)
     assert model.embeddings("item")["id"].to_pylist() == [0, 1, 2, 3, 4]
 

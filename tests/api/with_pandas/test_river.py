@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import doctest
+import pickle
 
 import pytest
 from river import checks, compose, datasets, evaluate, metrics
@@ -14,7 +15,7 @@ from trilith.river import Classifier, Regressor
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.filterwarnings("ignore:features that the first record")  # one check adds features
+@pytest.mark.filterwarnings("ignore::trilith.DataWarning")  # the checks give no kinds
 @pytest.mark.parametrize("estimator", [Classifier, Regressor])
 def test_the_checks_of_river_pass(estimator):
     assert not estimator()._unit_test_skips()
@@ -41,12 +42,19 @@ def test_a_clone_keeps_the_settings_and_forgets_the_training():
     assert clone.model.digest() == classifier.model.digest()
 
 
-def test_a_feature_that_the_first_record_lacked_is_reported_once():
+def test_a_feature_that_the_first_record_lacked_is_added():
     classifier = Classifier()
     classifier.learn_one({0: "a"}, True)
-    with pytest.warns(trilith.DataWarning, match="ignored, such as 'price'"):
-        classifier.learn_one({0: "a", "price": 1.5}, False)
     classifier.learn_one({0: "a", "price": 1.5}, False)
+    assert "on 0 (categorical), price (numeric); 2 examples" in repr(classifier.model)
+
+
+def test_the_reported_memory_follows_the_ids_also_in_a_pipeline():
+    pipeline = compose.Discard("other") | Classifier(dim=16)
+    for user in range(2_000):
+        pipeline.learn_one({"user": user, "item": 1}, True)
+    for one in (pipeline, pickle.loads(pickle.dumps(pipeline))):  # noqa: S301
+        assert 2_000 * 16 * 4 < one._raw_memory_usage < 2**21
 
 
 def test_a_label_that_is_not_binary_is_rejected():

@@ -41,6 +41,7 @@ def clicks(rows=3_000):
     return X, np.where(user % 2 == item % 2, "yes", "no")
 
 
+@pytest.mark.filterwarnings("ignore:x0. treated as numeric")  # one check has only whole floats
 @pytest.mark.parametrize("estimator", [Classifier(), Regressor()], ids=repr)
 def test_the_checks_of_scikit_learn_pass(estimator):
     results = check_estimator(
@@ -116,7 +117,8 @@ def test_partial_fit_continues_and_keeps_its_classes():
 )
 def test_only_a_plain_fit_repeats_a_small_data_set(parameters, examples):
     X, y = clicks(200)
-    X["ts"] = 1_700_000_000 + X.index
+    if "time" in parameters:
+        X["ts"] = 1_700_000_000 + X.index
     classifier = Classifier(**parameters).fit(X[:100], y[:100]).partial_fit(X[100:], y[100:])
     assert classifier.model_.metrics["examples"] == examples
 

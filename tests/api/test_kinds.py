@@ -1,0 +1,147 @@
+"""The features that trilith.Model infers, and its warnings about them."""
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+
+import trilith
+from tests.api.clicks import BEGIN_S, IDS, clicks, model_of
+from trilith.tools.init.draft import draft_job
+from trilith.tools.init.drafter import Options
+
+pytestmark = [pytest.mark.system, pytest.mark.quick]
+
+ROWS = 2_000
+LOG = clicks(ROWS).drop_columns(["tags", "slate"]).to_pydict()
+USUAL = {"user": "categorical", "item": "categorical", "price": "numeric"}
+ITEM = np.array([int(one[5:]) for one in LOG["item"]])
+NOISE = np.random.default_rng(1).integers(0, 90, ROWS)
+TIMES = np.array(LOG["ts"], "M8[s]")
+
+
+def kinds(model):
+    return {one["name"]: one["kind"] for one in model.settings["features"]}
+
+
+def warns(pattern):
+    return pytest.warns(trilith.DataWarning, match=pattern)
+
+
+def test_a_table_its_files_and_init_get_the_same_kinds(tmp_path):
+    genres = [f"g{one % 3}|g{one % 7}" for one in ITEM]
+    table = pa.table(LOG | {"x1": 1.0 * ITEM, "age": NOISE, "genres": genres})
+    expected = USUAL | {"x1": "categorical", "age": "numeric", "genres": "multi_valued"}
+    files = [str(tmp_path / "a.parquet"), str(tmp_path / "a.csv")]
+    pq.write_table(table, files[0])
+    pyarrow.csv.write_csv(table, files[1])
+    for data in (table, *files):
+        with warns("inferred as"):
+            assert kinds(model_of(features=None).fit(data)) == expected
+    for file in files:
+        drafted = draft_job(file, Options(label="click")).features
+        assert {one.entry["name"]: one.entry["kind"] for one in drafted} == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "kind"),
+    [(NOISE, "categorical"), (1.0 * NOISE, "numeric"), ((NOISE / 7).astype(str), "categorical")],
+)
+def test_in_doubt_the_type_decides_and_the_model_asks(values, kind):
+    with warns(f"x: treated as {kind}, but.*`features`"):
+        assert kinds(model_of(features=None).fit(LOG | {"x": values}))["x"] == kind
+
+
+def test_floats_without_values_stay_numeric():
+    assert kinds(model_of(features=None).fit(LOG | {"x": np.nan * NOISE}))["x"] == "numeric"
+
+
+def test_whole_floats_that_the_label_follows_stay_numeric():
+    with warns("treated as numeric"):
+        model = trilith.Model(loss="squared").fit({"x": 1.0 * NOISE}, 3 * NOISE)
+    assert kinds(model)["x"] == "numeric"
+
+
+def test_a_column_with_other_settings_keeps_the_kind_of_its_type():
+    with warns("age: treated as categorical"):
+        model = model_of(features={"item": {}, "age": {"ttl": "1d"}}).fit(LOG | {"age": NOISE})
+    assert kinds(model)["age"] == "categorical"
+
+
+@pytest.mark.parametrize("keys", [{"known_at": "x"}, {"statistics": {"mean": ["x"]}}], ids=str)
+def test_a_column_with_another_role_is_no_feature(keys):
+    assert kinds(model_of(features=None, **keys).fit(LOG | {"x": LOG["ts"]})) == USUAL
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("__index_level_0__", np.arange(ROWS)),
+        ("Unnamed: 0", np.arange(ROWS)),
+        ("propensity", NOISE / 100),
+        ("x", TIMES.astype(str)),
+        ("x", TIMES.astype("M8[D]")),
+        ("created_at", LOG["ts"]),
+    ],
+)
+def test_indexes_propensities_and_times_are_left_out(name, values):
+    with warns(f"{name} is not used"):
+        assert kinds(model_of(features=None).fit(LOG | {name: values})) == USUAL
+
+
+def test_ids_in_the_range_of_times_are_kept():
+    assert "author" in kinds(model_of(features=None).fit(LOG | {"author": BEGIN_S + ITEM}))
+
+
+def learned(records, features=None):
+    model = model_of(features=features)
+    for record in records:
+        model.learn_one(record)
+    return model
+
+
+@pytest.mark.parametrize("price", [{"price": 20}, {"price": None}, {}], ids=str)
+def test_the_first_record_does_not_fix_the_features(price):
+    first = {"user": 1, "item": "a", "ts": BEGIN_S, "click": 0} | price
+    records = [first, first, *pa.table(LOG)[:50].to_pylist()]
+    assert learned(records).digest() == learned(records, USUAL).digest()
+
+
+def test_contradictions_of_final_features_are_reported_once():
+    record = {"user": 1, "x": 2, "ts": BEGIN_S, "click": 0}
+    model = learned([record] * 1_000)
+    with warns("x has fractions"):
+        model.partial_fit([record | {"x": 2.5}])
+    with warns("ignored, such as 'z'"):
+        model.learn_one(record | {"z": 1})
+    model.learn_one(record | {"x": 2.5, "z": 1})
+    assert model.metrics["examples"] == 1_003
+
+
+@pytest.mark.parametrize("ids", [ITEM + 2.0**60, (ITEM + 2**25).astype(np.float32)])
+def test_ids_that_floats_have_rounded_are_reported(ids, tmp_path):
+    table, model = (
+        pa.table(LOG | {"item": ids}),
+        model_of(features=dict.fromkeys(IDS, "categorical")),
+    )
+    pq.write_table(table, tmp_path / "a.parquet")
+    for call, data in (
+        (model.fit, tmp_path / "a.parquet"),
+        (model.fit, table),
+        (model.predict, table),
+    ):
+        with warns("item has floats too large"):
+            call(data)
+
+
+def test_a_recommender_takes_its_catalog_and_its_events_as_separate_tables():
+    model = trilith.Model("recommender", features=["price"])
+    model.fit({"item": [1, 2, 3], "price": [1.5, 2.5, 99.5], "title": ["a", "b", "c"]})
+    model.partial_fit({"user": [1, 1, 2], "item": [1, 3, 2]})
+    found = model.recommend(k=5, where={"price": trilith.Between(at_least=50)})
+    assert [*map(str, found.items)] == ["3"]
+    with pytest.raises(trilith.SourceSpecError, match="no column user"):
+        model.partial_fit({"visitor": [1, 2], "item": [1, 1], "price": [1.5, 1.5]})
+    with pytest.raises(trilith.SourceSpecError, match="no column price"):
+        model.partial_fit({"user": [1], "item": [1], "prices": [1.5]})
