@@ -26,11 +26,10 @@ PACKAGE = "trilith"
 STUB_SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 GENERATORS = ("grpcio-tools", "mypy-protobuf")
 
-# The generated code refuses to be imported under older runtimes than these lines state.
-STATED_FLOORS = {
-    "protobuf": re.compile(r"^# Protobuf Python Version: ([\d.]+)$", re.MULTILINE),
-    "grpcio": re.compile(r"^GRPC_GENERATED_VERSION = '([\d.]+)'$", re.MULTILINE),
-}
+# The generated code refuses to be imported under an older grpcio than this line states.
+GRPC_FLOOR = re.compile(r"^GRPC_GENERATED_VERSION = '([\d.]+)'$", re.MULTILINE)
+# protobuf 5 generates the same code, except for the version in this check (ADR 0010).
+PROTOBUF_CHECK = re.compile(rb"from .* import runtime_version .*\n|_runtime_version\.Val[^)]*\)\n")
 
 
 def compile_stubs(out: Path) -> dict[str, bytes]:
@@ -50,7 +49,9 @@ def compile_stubs(out: Path) -> dict[str, bytes]:
     # events.proto keeps its released path, but its stubs belong to ingest/.
     return {
         str(path.relative_to(out)).replace("worker/events", "ingest/events"): re.sub(
-            rb"trilith\.worker(?=( import |\.)events_pb2)", b"trilith.ingest", path.read_bytes()
+            rb"trilith\.worker(?=( import |\.)events_pb2)",
+            b"trilith.ingest",
+            PROTOBUF_CHECK.sub(b"", path.read_bytes()),
         )
         for path in out.rglob("*_pb2*.py*")
     }
@@ -85,11 +86,10 @@ def wrong_pins(generated: dict[str, bytes]) -> list[str]:
                 f'pyproject.toml: the dev extra must pin "{wanted}", which wrote the stubs'
             )
     text = b"\n".join(generated.values()).decode()
-    for name, pattern in STATED_FLOORS.items():
-        floor = max(pattern.findall(text), key=_numbers)
-        stated = re.search(rf"{name}\s*>=\s*([\d.]+)", "\n".join(project["dependencies"]))
-        if stated is None or _numbers(stated[1]) < _numbers(floor):
-            found.append(f'pyproject.toml: the stubs need "{name}>={floor}" at run time')
+    floor = max(GRPC_FLOOR.findall(text), key=_numbers)
+    stated = re.search(r"grpcio\s*>=\s*([\d.]+)", "\n".join(project["dependencies"]))
+    if stated is None or _numbers(stated[1]) < _numbers(floor):
+        found.append(f'pyproject.toml: the stubs need "grpcio>={floor}" at run time')
     return found
 
 

@@ -36,6 +36,12 @@ class _BrokenError(Exception):
     """A decoding error at the current field."""
 
 
+def is_repeated(field: Any) -> bool:
+    """Return whether a field is repeated. protobuf 5 has only `label`, and 7 has only `is_repeated`."""
+    is_new = hasattr(field, "is_repeated")
+    return bool(field.is_repeated if is_new else field.label == field.LABEL_REPEATED)
+
+
 def decoded(kind: type[_Message], data: bytes) -> _Message:
     """Parse a protobuf message. Raises DecodeError with the name of the invalid field."""
     try:
@@ -72,7 +78,7 @@ class _Walk:
             number, wire = tag >> 3, tag & 7
             field = kind.fields_by_number.get(number)
             name = f"field {number}" if field is None else field.name
-            if field is not None and field.is_repeated:
+            if field is not None and is_repeated(field):
                 name = f"{name}[{counts.get(number, 0)}]"
                 counts[number] = counts.get(number, 0) + 1
             self.path.append(name)
@@ -109,7 +115,7 @@ class _Walk:
                 self._data[at:end].decode()
             except UnicodeDecodeError as error:
                 raise _BrokenError(f"invalid UTF-8: {error.reason}") from error
-        elif field.type == FieldDescriptor.TYPE_BYTES or not field.is_repeated:
+        elif field.type == FieldDescriptor.TYPE_BYTES or not is_repeated(field):
             return  # protobuf treats a length-delimited scalar as an unknown field
         elif field.type in _WIDTHS:
             if (end - at) % _WIDTHS[field.type]:

@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from trilith.base.errors import SpecError
+from trilith.base.rpc.undecodable import is_repeated
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
@@ -137,13 +138,13 @@ def _rule(field: Any) -> tuple[_Change | None, _Change | None]:
     """Return the (encode, decode) functions for a FieldDescriptor. None means no conversion."""
     kind = field.message_type or field.enum_type
     if kind is None:
-        return None, tuple if field.is_repeated else None
+        return None, tuple if is_repeated(field) else None
     if field.message_type and kind.GetOptions().map_entry:
         notify, read = _rule(kind.fields_by_name["value"])
         return notify and partial(_each, notify), partial(_each, read)
     pair = PAIRS.get(kind.name)
     notify, read = (pair.said, pair.read) if pair else _RULES[kind.name]
-    if field.is_repeated:
+    if is_repeated(field):
         return partial(map, notify), lambda values: tuple(map(read, values))
     return notify, read
 

@@ -16,6 +16,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 
+from trilith.base.rpc.undecodable import is_repeated
 from trilith.ingest.kafka import decoding
 from trilith.ingest.kafka.decoding import (
     MOST_DEPTH,
@@ -158,7 +159,7 @@ class ProtobufDecoder:
                 text_of(key): value(found[key], room, depth) for key in sorted(found, key=str)
             }
         step = self._value(field)
-        if not field.is_repeated:
+        if not is_repeated(field):
             return step
         if field.type == FieldDescriptor.TYPE_FLOAT:
             return _plain(decoding.short_floats)
@@ -202,7 +203,7 @@ class ProtobufDecoder:
                 inner = one.message_type
                 # A string may contain a JSON object, and a list may hold the key-value entries of a map.
                 is_open = one.type == FieldDescriptor.TYPE_STRING or (
-                    inner is not None and one.is_repeated and "value" in inner.fields_by_name
+                    inner is not None and is_repeated(one) and "value" in inner.fields_by_name
                 )
                 others = [] if inner is None else [self._shape(inner)]
                 shape.members[one.name] = Shape(is_open=is_open, others=others)

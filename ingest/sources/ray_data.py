@@ -57,7 +57,7 @@ class RayDataParquetReader(ColumnarReader):
     def __init__(
         self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
     ) -> None:
-        if importlib.util.find_spec("pandas") is None:
+        if not all(map(importlib.util.find_spec, ("pandas", "ray"))):
             raise SourceSpecError(
                 "read_with: ray_data needs Ray Data on every machine; install Trilith with the 'data' "
                 "extra, or remove read_with"

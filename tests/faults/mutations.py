@@ -9,6 +9,7 @@ import msgpack
 import numpy as np
 from google.protobuf.descriptor import FieldDescriptor
 
+from trilith.base.rpc.undecodable import is_repeated
 from trilith.ps.net.wire import MessageKind, seal_message
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ def _change_one(message: Any, rng: random.Random) -> None:
         message.ClearField(field.name)
     elif field.message_type is not None and field.message_type.GetOptions().map_entry:
         _change_map(value, field.message_type.fields_by_name, rng)
-    elif field.is_repeated:
+    elif is_repeated(field):
         _change_list(value, field, rng)
     elif field.message_type is not None:
         value.SetInParent()

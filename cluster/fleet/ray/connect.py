@@ -6,6 +6,7 @@ import logging
 import os
 import socket
 from contextlib import contextmanager, nullcontext
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import grpc
@@ -38,6 +39,11 @@ def connected(
     show_logs: Print the output of the job's processes.
     Raises ClusterUnreachableError within about `deadline_s`, and RunError if the head stops responding.
     """
+    if find_spec("ray") is None:
+        raise RunError(
+            "cluster mode needs Ray, which is not installed. Run `pip install ray`; if it finds no "
+            "version, use Python 3.11 to 3.14 on Linux or Apple silicon, or run without --cluster"
+        )
     found = _address_of(address)
     _dial(found, deadline_s)
     # Suppress Ray's warning about a future change in how it handles GPUs.
