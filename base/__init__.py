@@ -1,6 +1,6 @@
 """Foundations that do not depend on models: time, errors, settings, kernel compilation and RPC servers.
 
-Interface: `arrays`, `clock`, `errors`, `formatting`, `redaction`, `section`, `units`, `jit` and `rpc`.
+Interface: `arrays`, `clock`, `errors`, `formatting`, `redaction`, `section`, `system`, `units`, `jit` and `rpc`.
 """
 
 from pathlib import Path

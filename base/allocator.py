@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import ctypes
-import sys
 from functools import cache
+
+from trilith.base.system import c_function
 
 # glibc's mallopt parameter numbers.
 _M_TRIM_THRESHOLD = -1
@@ -33,31 +34,26 @@ def trim_heap() -> None:
     Call this after rare, memory-intensive work such as loading a model. Threads share heaps, so the freed
     memory often lies in the middle of a heap, where glibc would keep it.
     """
-    if not sys.platform.startswith("linux"):
-        return
-    library = ctypes.CDLL(None)
-    try:
-        trim = library.malloc_trim
-    except AttributeError:
+    if (trim := c_function("malloc_trim")) is None:
         return
     if keep_freed_memory.cache_info().currsize and keep_freed_memory():
-        _trim_end(library)
+        _trim_end()
     trim(ctypes.c_size_t(0))
 
 
-def _trim_end(library: ctypes.CDLL) -> None:
+def _trim_end() -> None:
     """Release the free end of this thread's heap, which malloc_trim does only for the main thread.
 
     Another thread that frees memory at the same time may trim its own heap too.
     """
-    library.malloc.argtypes, library.malloc.restype = (ctypes.c_size_t,), ctypes.c_void_p
-    library.free.argtypes, library.free.restype = (ctypes.c_void_p,), None
-    library.mallopt(_M_TRIM_THRESHOLD, 0)
+    mallopt, malloc = c_function("mallopt"), c_function("malloc", ctypes.c_void_p)
+    mallopt(_M_TRIM_THRESHOLD, 0)
     try:
         # glibc trims a heap when a block of at least 64 KiB is freed in it.
-        library.free(library.malloc(_LARGEST_NOT_MAPPED_BYTES))
+        block = malloc(ctypes.c_size_t(_LARGEST_NOT_MAPPED_BYTES))
+        c_function("free", None)(ctypes.c_void_p(block))
     finally:
-        library.mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
 
 
 def return_freed_memory() -> bool:
@@ -70,10 +66,6 @@ def return_freed_memory() -> bool:
 
 def _set_thresholds(map_bytes: int, trim_bytes: int) -> bool:
     """Set glibc's mmap and trim thresholds. Return whether both took effect."""
-    if not sys.platform.startswith("linux"):
-        return False
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except AttributeError:
+    if (mallopt := c_function("mallopt")) is None:
         return False
     return bool(mallopt(_M_MMAP_THRESHOLD, map_bytes) and mallopt(_M_TRIM_THRESHOLD, trim_bytes))

@@ -5,7 +5,6 @@ The children share its memory. It must run no threads and no gRPC, because neith
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import logging
 import os
@@ -24,8 +23,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_PR_SET_PDEATHSIG = 1
-
 
 def start_fork_server(module: str) -> tuple[subprocess.Popen[bytes], ProcessChannel]:
     """Run a module that calls `serve_forks`. The first message on the returned channel must be `sys.path`."""
@@ -40,11 +37,6 @@ def start_fork_server(module: str) -> tuple[subprocess.Popen[bytes], ProcessChan
             start_new_session=True,
         )
     return process, channel
-
-
-def exit_with_parent() -> None:
-    """Have Linux kill this process when the thread that forked it ends. Its children are not affected."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
 
 
 def serve_forks(

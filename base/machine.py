@@ -7,9 +7,11 @@ of parent groups apply too.
 from __future__ import annotations
 
 import math
-import os
+import resource
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
+
+from trilith.base.system import usable_cpus
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,10 +24,7 @@ def available_cpus(root: Path = _ROOT, affinity: int | None = None) -> int:
 
     root: The folder that contains proc and sys. affinity: Overrides the size of the CPU affinity mask.
     """
-    if affinity is None:
-        known = hasattr(os, "sched_getaffinity")
-        affinity = len(os.sched_getaffinity(0)) if known else os.cpu_count() or 1
-    allowed = float(affinity)
+    allowed = float(usable_cpus() if affinity is None else affinity)
     for group in _groups(root, "cpu"):
         quota = _words(group / "cpu.max") or [
             *_words(group / "cpu.cfs_quota_us"),
@@ -48,6 +47,14 @@ def free_memory_share(root: Path = _ROOT) -> float:
 def free_memory_bytes(root: Path = _ROOT) -> int:
     """Return how much more memory this process and its children may use, or 0 if it is unknown."""
     return max(0, min((free for free, _ in _memory_limits(root)), default=0))
+
+
+def address_space_limit(root: Path = _ROOT) -> int | None:
+    """Return the bytes that `ulimit -v`, `ulimit -d` and strict overcommit let this process map, or None."""
+    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    if _words(root / "proc/sys/vm/overcommit_memory") == ["2"]:
+        limits.append(_metrics(root / "proc/meminfo").get("CommitLimit:", 0) << 10)
+    return min(set(limits) - {0, resource.RLIM_INFINITY}, default=None)
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:

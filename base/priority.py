@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import sys
-from contextlib import suppress
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.machine import thread_names
+from trilith.base.system import lower_priority, set_batch_policy
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_T = TypeVar("_T")
 
 # High enough that a waking thread does not preempt training. It still gets a tenth of a busy core.
 _SAVING = 10
@@ -14,6 +20,8 @@ _SAVING = 10
 _LEARNING = 5
 # Not empty if Trilith started this process, rather than a program that calls one of its commands.
 _own_process: list[None] = []
+# The one thread that run_process_behind_serving() has left at its priority.
+_exempt: list[ThreadPoolExecutor] = []
 
 
 def run_behind_training() -> None:
@@ -21,7 +29,7 @@ def run_behind_training() -> None:
 
     Checkpoint writers use this, because they wake up often and would preempt training each time.
     """
-    _give_way(_SAVING)
+    lower_priority(_SAVING)
 
 
 def run_behind_serving() -> None:
@@ -29,7 +37,7 @@ def run_behind_serving() -> None:
 
     Training threads use this so that they do not delay shards, serving replicas or the coordinator.
     """
-    _give_way(_LEARNING)
+    lower_priority(_LEARNING)
 
 
 def own_process() -> None:
@@ -42,15 +50,14 @@ def run_process_behind_serving() -> None:
 
     A process cannot raise its priority again, so this does nothing unless own_process() was called.
     """
-    for thread in thread_names() if _own_process else ():
-        with suppress(OSError):  # the thread has ended
-            niceness = os.getpriority(os.PRIO_PROCESS, thread) + _LEARNING
-            os.setpriority(os.PRIO_PROCESS, thread, niceness)
-            if os.sched_getscheduler(thread) == os.SCHED_OTHER:
-                # A batch thread does not preempt a request when it wakes up.
-                os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
+    if not _own_process:
+        return
+    _exempt.append(ThreadPoolExecutor(1, "launcher"))
+    for thread in {*thread_names()} - {at_serving_priority(threading.get_native_id)}:
+        lower_priority(_LEARNING, thread)
+        set_batch_policy(thread, on=True)  # it then does not preempt a request when it wakes up
 
 
-def _give_way(niceness: int) -> None:
-    if sys.platform.startswith("linux"):  # only Linux has per-thread niceness
-        os.nice(niceness)
+def at_serving_priority(start: Callable[[], _T]) -> _T:
+    """Call a function that starts a process, so that the process inherits no lowered priority."""
+    return _exempt[0].submit(start).result() if _exempt else start()

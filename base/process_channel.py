@@ -2,6 +2,7 @@
 
 A value is sent as an in-memory file that the receiver maps, so arrays are copied once for any number of
 receivers. Both ends belong to Trilith processes, and no other process can reach them.
+Channels use Linux's socket options, so check `base.system.has_memory_files` first.
 """
 
 from __future__ import annotations
@@ -9,16 +10,16 @@ from __future__ import annotations
 import mmap
 import os
 import pickle
-import resource
 import select
 import socket
 import struct
-import sys
 from array import array
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
+
+from trilith.base.system import memory_file
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,20 +31,6 @@ _ALIGNED_BYTES = 64
 _CREDENTIALS = "3i"
 
 
-def has_memory_files() -> bool:
-    """Return whether this process can create in-memory files of any size, as channels and shared rows need."""
-    if (
-        sys.platform != "linux"
-        or resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
-    ):
-        return False
-    try:
-        os.close(os.memfd_create("trilith-probe", os.MFD_CLOEXEC))
-    except (AttributeError, OSError):
-        return False
-    return True
-
-
 class Parcel:
     """A value serialized to an in-memory file, which can be sent to any number of processes."""
 
@@ -52,7 +39,7 @@ class Parcel:
         head = pickle.dumps(value, protocol=5, buffer_callback=buffers.append)
         parts = [memoryview(head), *(buffer.raw() for buffer in buffers)]
         sizes = np.array([len(parts), *(part.nbytes for part in parts)], dtype=np.int64)
-        self.file = os.memfd_create("trilith-parcel", os.MFD_CLOEXEC)
+        self.file = memory_file("trilith-parcel")
         with open(self.file, "wb", closefd=False) as file:  # it has no path
             file.write(sizes.tobytes())
             for part in parts:

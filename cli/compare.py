@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -146,11 +145,11 @@ def compare(
 
 def learner_server(processes: int | None) -> AbstractContextManager[LearnerServer | None]:
     """Return a context manager for the server that forks training processes, or one that yields None."""
+    from trilith.base.system import has_memory_files
     from trilith.tools.compare.learner_server import LearnerServer
 
     # Batches reach the learners through memory files, which need Linux.
-    has_memory_files = hasattr(os, "memfd_create")
-    return LearnerServer(processes) if has_memory_files and processes != 1 else nullcontext()
+    return LearnerServer(processes) if has_memory_files() and processes != 1 else nullcontext()
 
 
 def side_by_side(

@@ -66,6 +66,7 @@ def served_job(
     Call this before starting any thread, because it may fork. `http` and `replicas` override the job file.
     `trains` is True if this process will also train.
     """
+    from trilith.base.system import has_memory_files
     from trilith.job.document import ErrorLocations, read_document
     from trilith.job.job_file import checked_job
     from trilith.job.resolve_runtime import serve_section
@@ -77,6 +78,9 @@ def served_job(
         document = document.changed(("serve", "http"), http)
     job = checked_job(document, os.environ)
     config = serve_section(job, ErrorLocations(job.document), replicas)
+    if config.is_multiprocess and not has_memory_files():
+        why = "several serving processes need Linux's memory files; leave this key out"
+        ErrorLocations(job.document).reject(("serve", "processes"), why)
     with ExitStack() as stack:
         if config.is_multiprocess or (trains and not why_in_threads(job.settings)):
             from trilith.serving.multiprocess.early_fork import start_early, stop_forked

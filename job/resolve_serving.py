@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from resource import RLIM_INFINITY, RLIMIT_FSIZE, getrlimit
 from typing import TYPE_CHECKING
 
-from trilith.base.process_channel import has_memory_files
+from trilith.base.system import has_memory_files
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
@@ -28,6 +29,7 @@ def why_in_threads(settings: JobSettings) -> str:
         or settings.model.loads
         or any(hasattr(one, "encoder") for one in settings.features),
         "this system has no shared memory files": not has_memory_files(),
+        "ulimit -f limits shared memory files": getrlimit(RLIMIT_FSIZE)[0] != RLIM_INFINITY,
     }
     return next((why for why, applies in obstacles.items() if applies), "")
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.jit.compilation import announce, counting_tasks
 from trilith.base.machine import available_cpus, free_memory_bytes
+from trilith.base.system import has_memory_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -161,7 +162,7 @@ class _Compiler:
     def _start(self) -> bool:
         from trilith.base.forking import start_fork_server
 
-        if not (sys.executable and self._may_start()):
+        if not (sys.executable and has_memory_files() and self._may_start()):
             return False
         self._child = start_fork_server("trilith.base.jit.compiler_process")
         self._child[1].send(sys.path)

@@ -12,12 +12,11 @@ overload, each preemption costs as much as the read. Linux's SCHED_BATCH policy 
 from __future__ import annotations
 
 import math
-import os
 import threading
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from trilith.base.machine import thread_names
+from trilith.base.system import set_batch_policy
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -112,18 +111,12 @@ class NetworkThreads:
 
     def read_in_batches(self) -> None:
         """Switch all current network threads to SCHED_BATCH, if the system supports it."""
-        if not hasattr(os, "sched_setscheduler"):
-            return
         for thread, name in thread_names().items():
-            if thread in self._batched or not name.startswith(_NAME):
-                continue
-            with suppress(OSError):  # the thread has exited, or this is not permitted
-                if os.sched_getscheduler(thread) == os.SCHED_OTHER:  # leave custom policies alone
-                    os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
-                    self._batched.add(thread)
+            is_new = thread not in self._batched and name.startswith(_NAME)
+            if is_new and set_batch_policy(thread, on=True):
+                self._batched.add(thread)
 
     def read_at_once(self) -> None:
         """Restore the default scheduling policy."""
         while self._batched:
-            with suppress(OSError):  # the thread has exited
-                os.sched_setscheduler(self._batched.pop(), os.SCHED_OTHER, os.sched_param(0))
+            set_batch_policy(self._batched.pop(), on=False)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgpack
 
+from trilith.base.system import sync_file
 from trilith.ingest.log.frame import FrameKind, encode_frame
 from trilith.ingest.log.records import encode_records, encode_schema
 from trilith.ingest.log.segment import (
@@ -76,7 +77,7 @@ class ActiveSegment:
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
             _write(fd, start, 0)  # 1
-            os.fsync(fd)  # 2
+            sync_file(fd)  # 2
             segment.index.unlink(missing_ok=True)
             draft.rename(segment.path)  # 3
             _sync_folder(folder)  # 4
@@ -150,7 +151,7 @@ class ActiveSegment:
     def sync(self) -> None:
         """Make all frames durable. Raises OSError."""
         if self.durable < self.position:
-            os.fdatasync(self._fd)
+            sync_file(self._fd, data_only=True)
             self.durable = self.position
 
     def close(self) -> None:
@@ -190,6 +191,6 @@ def _write(fd: int, data: bytes, position: int) -> None:
 def _sync_folder(folder: Path) -> None:
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)

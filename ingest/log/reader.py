@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Self
 
 import pyarrow as pa
 
+from trilith.base.system import sync_file
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
 from trilith.ingest.log.frame import FrameKind, next_frame, read_frames
@@ -77,7 +78,7 @@ class LogReader:
             fd = os.open(newest.path, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 tail = read_tail(fd, newest, os.fstat(fd).st_size, self.watermark())
-                os.fsync(fd)
+                sync_file(fd)
             finally:
                 os.close(fd)
             self._seen = Watermark(newest.first, tail.position, tail.end)

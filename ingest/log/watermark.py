@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from trilith.base.system import sync_file
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -76,7 +78,7 @@ class WatermarkFile:
 
     def sync(self) -> None:
         """Sync the file to disk. Raises OSError."""
-        os.fdatasync(self._fd)
+        sync_file(self._fd, data_only=True)
 
     def close(self) -> None:
         """Close the file. Idempotent."""

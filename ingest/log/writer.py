@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 import pyarrow as pa
 
+from trilith.base.system import sync_file
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
 from trilith.ingest.log import local_writers
@@ -144,7 +145,7 @@ class LogWriter:
             if tail.position < size:
                 logger.info("%s: removed %d torn bytes", newest.path, size - tail.position)
                 os.ftruncate(fd, tail.position)  # 2
-            os.fsync(fd)  # 3
+            sync_file(fd)  # 3
             self.identity, self._producers, self._end = tail.identity, tail.producers, tail.end
             if not tail.is_damaged:
                 newest.index.write_bytes(tail.index)

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import codecs
 import os
-import signal
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, Self, cast
 
 import pyarrow as pa
 
+from trilith.base.system import has_writer
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.files import READ_ERRORS
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -127,22 +122,8 @@ class WatchedFile:
         self._stamp = stamp
 
     def is_being_written(self) -> bool:
-        """Return whether a local process is known to have the file open for writing.
-
-        The kernel grants a read lease only if there is no writer. If a writer opens the file during the
-        lease, the kernel sends SIGURG, which is ignored.
-        """
-        if self._fd is None or not hasattr(fcntl, "F_SETLEASE"):
-            return False
-        try:
-            fcntl.fcntl(self._fd, getattr(fcntl, "F_SETSIG", 10), signal.SIGURG)
-            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-            fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-        except BlockingIOError:
-            return True
-        except OSError:  # another user's file, or a file system without leases
-            return False
-        return False
+        """Return whether a local process is known to have the file open for writing."""
+        return self._fd is not None and has_writer(self._fd)
 
     def is_deleted(self) -> bool:
         """Return whether the open file has been deleted from the file system."""

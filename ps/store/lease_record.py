@@ -10,10 +10,10 @@ import os
 import secrets
 import socket
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import CorruptFileError, FileMissingError
+from trilith.base.system import is_alive, kernel_identity, start_ticks
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import LEASES, fencing_token_of, lease_name
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
 # has it, and "unknown" that the store has no locks or the lock was not tried.
 LockState = Literal["free", "held", "unknown"]
 
-_PROC = Path("/proc")
-# Fields of /proc/PID/stat, counted after the program name, which may contain spaces and parentheses.
-_STATE, _START_TICKS = 0, 19
 # The nonce suffix of a process that is replaced if it dies. A separate field would make earlier releases
 # treat the record as corrupt, and so the store as free.
 _REPLACED = "-replaced"
@@ -57,14 +54,14 @@ class LeaseHolder:
         who: str, admin: str | None = None, *, is_replaced: bool = False
     ) -> LeaseHolder:
         """Describe this process, with a new nonce on every call."""
-        boot, namespace = _kernel()
+        boot, namespace = kernel_identity()
         return LeaseHolder(
             who=who,
             host=socket.gethostname(),
             pid=os.getpid(),
             boot=boot,
             namespace=namespace,
-            started=_start_ticks(os.getpid()) or 0,
+            started=start_ticks(os.getpid()) or 0,
             nonce=secrets.token_hex(8) + (_REPLACED if is_replaced else ""),
             admin=admin,
         )
@@ -76,13 +73,13 @@ class LeaseHolder:
 
     def is_on_this_kernel(self) -> bool:
         """Return whether the holder ran on this machine since the last boot, possibly in another container."""
-        return bool(self.boot) and self.boot == _kernel()[0]
+        return bool(self.boot) and self.boot == kernel_identity()[0]
 
     def is_running(self) -> bool | None:
         """Return whether the holder is alive, or None if this process cannot tell."""
-        if not self.boot or not self.namespace or (self.boot, self.namespace) != _kernel():
+        if not self.boot or not self.namespace or (self.boot, self.namespace) != kernel_identity():
             return None
-        return _start_ticks(self.pid) == self.started
+        return is_alive(self.pid, self.started)
 
     def __str__(self) -> str:
         admin = f", admin service at {self.admin}" if self.admin else ""
@@ -221,22 +218,3 @@ def decode_lease(data: bytes, name: str) -> LeaseRecord:
         locked=fields.flag(),
         released=fields.flag(),
     )
-
-
-def _kernel() -> tuple[str, str]:
-    """Return the boot ID and the PID namespace, or empty strings on a system without /proc."""
-    try:
-        boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
-        return boot, str((_PROC / "self/ns/pid").readlink())
-    except OSError:
-        return "", ""
-
-
-def _start_ticks(pid: int) -> int | None:
-    """Return a live process's start time in clock ticks, or None if there is no such process."""
-    try:
-        fields = (_PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    # A zombie process holds no lease.
-    return None if fields[_STATE] in {b"Z", b"X"} else int(fields[_START_TICKS])

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
 from trilith.base.local_path import local_path
+from trilith.base.system import start_writeback, sync_file
 from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,
@@ -110,7 +111,7 @@ class LocalLocation(Location):
             finally:
                 _unlink_if_there(unfinished, folder)
                 forget(unfinished)
-            os.fsync(folder)
+            sync_file(folder)
             return True
 
     @contextmanager
@@ -134,7 +135,7 @@ class LocalLocation(Location):
                 raise
             finally:
                 forget(unfinished)
-            os.fsync(folder)
+            sync_file(folder)
 
     def list(self, folder: str = "") -> Listing:
         return [info for info in self._walk(folder) if UNFINISHED not in info.name]
@@ -152,7 +153,7 @@ class LocalLocation(Location):
                     with self._folder(among[0], make=False) as (fd, _):
                         for name in among:
                             _unlink_if_there(check_name(name)[-1], fd)
-                        os.fsync(fd)
+                        sync_file(fd)
                 except FileNotFoundError:
                     continue
 
@@ -254,13 +255,11 @@ class _Descriptor:
 
     def _send(self) -> None:
         """Ask Linux to start writing the data so far to disk, so that sync() waits only for the last part."""
-        if hasattr(os, "posix_fadvise"):
-            size = self._written_bytes - self._sent_bytes
-            os.posix_fadvise(self._fd, self._sent_bytes, size, os.POSIX_FADV_DONTNEED)
+        start_writeback(self._fd, self._sent_bytes, self._written_bytes - self._sent_bytes)
         self._sent_bytes = self._written_bytes
 
     def sync(self) -> None:
-        os.fsync(self._fd)
+        sync_file(self._fd)
 
 
 class _TranslatingWriter:
@@ -310,7 +309,7 @@ def _create_without_link(folder: int, name: str, data: bytes) -> bool:
     with _Descriptor(fd) as out:
         out.write(data)
         out.sync()
-    os.fsync(folder)
+    sync_file(folder)
     return True
 
 
@@ -337,7 +336,7 @@ def _make_root(path: Path) -> None:
 def _sync_folder(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)
 
@@ -347,7 +346,7 @@ def _make_folder(name: str, parent: int) -> None:
         os.mkdir(name, dir_fd=parent)
     except FileExistsError:
         return
-    os.fsync(parent)
+    sync_file(parent)
 
 
 def _unlink_if_there(name: str, folder: int) -> None:

@@ -2,25 +2,48 @@
 
 from __future__ import annotations
 
-import ctypes
-import mmap
+import logging
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.machine import address_space_limit
+from trilith.base.system import anonymous_memory, commit_pages, discard_pages, prefer_huge_pages
+from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS, TableSpec
 
 if TYPE_CHECKING:
     import numpy.typing as npt
 
     from trilith.base.arrays import U8
 
-# Linux's MAP_NORESERVE, which the mmap module lacks. It reserves addresses without memory.
-_MAP_NORESERVE = 0x4000
-# Linux's MADV_POPULATE_WRITE (since 5.14), which commits pages without changing their contents.
-_MADV_POPULATE_WRITE = 23
 HUGE_PAGE_BYTES = 2 << 20
+# A process may hold a dozen tables, each in a shard and twice in a replica, and needs other memory too.
+_TABLES = 64
+# A row's key, times and index entries, at most.
+_ROW_OVERHEAD_BYTES = 64
+
+
+def reserved_rows(spec: TableSpec) -> int:
+    """Return how many rows a table can hold in this process, whose address space may be limited."""
+    rows = spec.capacity_rows or DEFAULT_CAPACITY_ROWS
+    is_configured = spec.capacity_rows is not None and not spec.is_state
+    if is_configured or (share := table_bytes()) is None:
+        return rows
+    return min(rows, share // (4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES))
+
+
+@cache
+def table_bytes() -> int | None:
+    """Return each table's share of the address space, or None if that is unlimited."""
+    if (limit := address_space_limit()) is None:
+        return None
+    logging.getLogger(__name__).warning(
+        "ulimit or strict overcommit limits address space, so tables without capacity_rows hold %d MiB each",
+        limit // _TABLES >> 20,
+    )
+    return limit // _TABLES
 
 
 def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
@@ -29,16 +52,15 @@ def reserve(size_bytes: int, *, huge_pages: bool = True) -> U8:
     The mapping is freed with the array. Raises SpecError if the address space is unavailable.
     """
     rounded = -(-max(size_bytes, 1) // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE
     try:
         # Map one extra huge page, so that the array can be aligned to one.
-        mapping = mmap.mmap(-1, rounded + HUGE_PAGE_BYTES, flags=flags)
+        mapping = anonymous_memory(rounded + HUGE_PAGE_BYTES)
     except (OSError, ValueError, OverflowError) as error:
         raise SpecError(
-            f"cannot reserve {rounded:,} bytes of address space ({error}); lower capacity_rows"
+            f"cannot reserve {rounded:,} bytes of address space ({error}); lower capacity_rows or raise ulimit -v"
         ) from error
-    if huge_pages and hasattr(mmap, "MADV_HUGEPAGE"):
-        mapping.madvise(mmap.MADV_HUGEPAGE)
+    if huge_pages:
+        prefer_huge_pages(mapping)
     whole = np.frombuffer(mapping, dtype=np.uint8)
     start = -whole.ctypes.data % HUGE_PAGE_BYTES
     return whole[start : start + rounded]
@@ -52,7 +74,7 @@ def commit(memory: npt.NDArray[Any], size_bytes: int) -> None:
     begin, end = memory.ctypes.data, memory.ctypes.data + min(size_bytes, memory.nbytes)
     # Commit one huge page at a time, because each call blocks mmap and munmap in all threads.
     for at in range(begin, end, HUGE_PAGE_BYTES):
-        if not _advise(at, min(HUGE_PAGE_BYTES, end - at), _MADV_POPULATE_WRITE):
+        if not commit_pages(at, min(HUGE_PAGE_BYTES, end - at)):
             return
 
 
@@ -60,13 +82,4 @@ def release_pages(memory: U8, kept_bytes: int) -> None:
     """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
     at = -(-kept_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     if at < memory.size:
-        _advise(memory.ctypes.data + at, memory.size - at, mmap.MADV_DONTNEED)
-
-
-def _advise(address: int, size_bytes: int, advice: int) -> bool:
-    return not _libc().madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), advice)
-
-
-@cache
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None)
+        discard_pages(memory.ctypes.data + at, memory.size - at)

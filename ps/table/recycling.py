@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.table.memory import commit, release_pages, reserve
+from trilith.ps.table.memory import commit, release_pages, reserve, table_bytes
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
@@ -25,7 +25,7 @@ LEAST_BYTES = 1 << 20
 _HEADROOM, _MOST_SURPLUS = 1.4, 1.75
 # Rows keep changing while their buffer is prepared, so prepare this multiple of the size known so far.
 _GROWTH = 1.25
-# Reserve this multiple of the size, so that a piece can grow in place. Address space is free.
+# Reserve this multiple of the size, so that a piece can grow in place, unless address space is limited.
 _ADDRESSES = 8
 # One piece being gathered, one being saved, and one or two held by readers.
 _SPARE_PIECES = 4
@@ -74,4 +74,4 @@ class RecycledMemory:
                 break
             if size_bytes <= piece.size:
                 return piece
-        return reserve(size_bytes * _ADDRESSES)
+        return reserve(size_bytes * (_ADDRESSES if table_bytes() is None else 1))

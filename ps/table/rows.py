@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, expire, index, layout, sketch
 from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays
-from trilith.ps.table.memory import commit
-from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
+from trilith.ps.table.memory import commit, reserved_rows
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -71,7 +71,7 @@ class TableRows:
         self.spec = spec
         self.policies = policies
         self.with_state = with_state
-        self.capacity_rows = spec.capacity_rows or DEFAULT_CAPACITY_ROWS
+        self.capacity_rows = reserved_rows(spec)
         self.layout = layout.row_layout(
             spec.width, spec.state_width if with_state else 0, expires=spec.expires
         )
@@ -90,9 +90,14 @@ class TableRows:
 
     def restore(self, image: RowsImage) -> None:
         """Copy an image into a new table with the same spec. Rows keep their numbers, so eviction repeats."""
+        # The image may come from a process that reserved more or less address space.
+        stash_at = self.arrays.counters[index.STASH_AT]
+        if image.counters[index.NEXT_ROW] > self.capacity_rows or image.parts[1].size > stash_at:
+            raise TableFullError(self.spec.name, self.capacity_rows)
         # The counters and the filter's clock determine the sizes of the parts.
         *_, clock, _ = image.parts
         self.arrays.counters[:], self.policies.admit_clock[:] = image.counters, clock
+        self.arrays.counters[index.STASH_AT] = stash_at
         for part, saved in zip(self._parts(), image.parts, strict=True):
             part[:] = saved
         self.room_for_removals(0)[: image.removed.size] = image.removed

@@ -15,9 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn
 
-from trilith.base.forking import exit_with_parent, start_fork_server
+from trilith.base.forking import start_fork_server
 from trilith.base.machine import thread_names
 from trilith.base.process_channel import ProcessChannel
+from trilith.base.system import exit_with_parent
 from trilith.serving.multiprocess.fork_server import serve
 
 if TYPE_CHECKING:

@@ -8,6 +8,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.forking import start_fork_server
+from trilith.base.priority import at_serving_priority
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.early_fork import MODULE, ForkedProcess, ForkServer, take_forked
 from trilith.serving.multiprocess.process_messages import StartFailed
@@ -74,7 +75,9 @@ class ForkClient:
             self._forget()
 
     def _begin(self) -> ProcessChannel:
-        server = take_forked() or ForkServer(*start_fork_server(MODULE))
+        server = take_forked() or at_serving_priority(
+            lambda: ForkServer(*start_fork_server(MODULE))
+        )
         self._process = server.process
         self._channel = channel = server.channel
         if self._stopped:

@@ -23,6 +23,7 @@ class SharedRows:
 
     table: ServingTable
     memory: int
+    capacity_rows: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +47,7 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
                 raise TypeError(f"table {name} is not in shared memory")
-            rows[name] = SharedRows(store.table, store.memory.number)
+            rows[name] = SharedRows(store.table, store.memory.number, store.table.capacity_rows)
             files[store.memory.number] = store.memory.fd
         reported.append(SharedShard(rows, shard.dense, shard.version))
     return reported, files
@@ -68,7 +69,7 @@ class AttachedRows:
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)
                 if reader is None:
-                    reader = _attached(rows.table, files[rows.memory])
+                    reader = _attached(rows, files[rows.memory])
                 here[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(rows.table)
             shards.append(ReplicaShard(TableReaders(here), shard.dense, shard.version))
@@ -76,6 +77,6 @@ class AttachedRows:
         return ShardSet(tuple(shards), stores, owner_of(len(shards)))
 
 
-def _attached(table: ServingTable, file: int) -> RowReader:
-    memory = RowMemory.attached(file, table.capacity_rows, table.form.stride)
-    return RowReader(table, memory)
+def _attached(rows: SharedRows, file: int) -> RowReader:
+    memory = RowMemory.attached(file, rows.capacity_rows, rows.table.form.stride)
+    return RowReader(rows.table, memory)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import mmap
 import os
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.system import discard_pages, has_memory_files, memory_file, prefer_huge_pages
 from trilith.ps.table.arrays import for_kernel
 from trilith.ps.table.memory import reserve
 from trilith.serving.kernels.layout import HEADER_WORDS, PLACES, RowArrays
@@ -101,8 +100,10 @@ class RowMemory:
     def shared(cls, capacity_rows: int, stride: int) -> Self:
         """Reserve zeroed memory that other processes can attach to. Raises SpecError."""
         areas = _Areas.of(capacity_rows, stride)
+        if not has_memory_files():
+            raise SpecError("serve.processes above 1 needs Linux's memory files; set it to 1")
         # A memfd has no name, so a crash leaves nothing behind, and the /dev/shm limit does not apply.
-        fd = os.memfd_create("trilith-rows", os.MFD_CLOEXEC)
+        fd = memory_file("trilith-rows")
         try:
             os.ftruncate(fd, areas.total)
             return cls(_mapped(fd, areas.total, mmap.PROT_READ | mmap.PROT_WRITE), areas, fd)
@@ -117,16 +118,13 @@ class RowMemory:
         # Kernels are compiled only for writable arrays, but an actual write would crash the process.
         return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, None)
 
-    def discard(self, area: int) -> None:
-        """Release the memory of one of the two index buffers, which then reads as zeros."""
-        entries = self.arrays.entries
-        half = entries.nbytes // 2
-        # Shared memory is released by punching a hole in its file, and private memory by discarding it.
-        advice = mmap.MADV_DONTNEED if self.fd is None else mmap.MADV_REMOVE
-        begin = entries.ctypes.data + area * half
-        madvise = ctypes.CDLL(None, use_errno=True).madvise
-        if madvise(ctypes.c_void_p(begin), ctypes.c_size_t(half), advice):
-            entries[area * half // _ENTRY_BYTES :][: half // _ENTRY_BYTES] = 0
+    def discard(self, area: int, lines: int | None = None) -> None:
+        """Release one of the two index buffers, which then reads as zeros. `lines` of it were in use."""
+        used = self.arrays.entries.reshape(2, -1)[area]
+        if lines is not None:
+            used = used[: _whole_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]
+        if not discard_pages(used.ctypes.data, used.nbytes, shared=self.fd is not None):
+            used[:] = 0
 
 
 def _mapped(fd: int, size: int, access: int) -> U8:
@@ -136,8 +134,7 @@ def _mapped(fd: int, size: int, access: int) -> U8:
         raise SpecError(
             f"cannot map {size:,} bytes of shared memory ({error}); lower capacity_rows"
         ) from error
-    with suppress(AttributeError, OSError):  # a kernel without huge pages
-        mapping.madvise(mmap.MADV_HUGEPAGE)
+    prefer_huge_pages(mapping)
     return np.frombuffer(mapping, dtype=np.uint8)
 
 

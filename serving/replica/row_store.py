@@ -13,8 +13,8 @@ from trilith.base.errors import TableFullError
 from trilith.base.jit.decorators import BRIEF
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.table.arrays import as_fids, for_kernel
+from trilith.ps.table.memory import reserved_rows
 from trilith.ps.table.policies import slot_policies
-from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
 from trilith.serving.kernels import layout, reading, row_values, search, writing
 from trilith.serving.replica.encoding import Encoding
 from trilith.serving.replica.evidence import evidence_table
@@ -99,7 +99,7 @@ class ServingTable:
 
     @property
     def capacity_rows(self) -> int:
-        return self.spec.capacity_rows or DEFAULT_CAPACITY_ROWS
+        return reserved_rows(self.spec)
 
     @property
     def form(self) -> layout.RowFormat:
@@ -161,6 +161,8 @@ class RowReader:
         table = state["table"]
         RowReader.__init__(self, table, RowMemory.private(table.capacity_rows, table.form.stride))
         self._arrays.header[:] = state["header"]
+        if state["header"][layout.NEXT_SLOT] > table.capacity_rows + 2:
+            raise TableFullError(table.spec.name, table.capacity_rows)
         for part, saved in zip(self._parts(), state["parts"], strict=True):
             part[:] = saved
 
@@ -274,9 +276,9 @@ class TableStore(RowReader):
 
     def _grow(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
+        old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.table.capacity_rows)
         writing.rebuild_index(self._arrays, self._form, lines_for(int(rows * (1 + spare))))
-        in_use = int(self._arrays.header[layout.INDEX]) >> layout.LINES_BITS & 1
-        self.memory.discard(1 - in_use)
+        self.memory.discard(old >> layout.LINES_BITS & 1, old & layout.LINES_MASK)
 
 
 @dataclass(frozen=True, slots=True)

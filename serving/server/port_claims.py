@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 import logging
 import socket
-import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import STARTING, HeldPort, PortUnavailableError
+from trilith.base.system import IS_LINUX
 
 if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
@@ -31,7 +31,7 @@ def shared_within(job: str, config: ServingConfig, held: ExitStack) -> ServingCo
     `job` must be unique on this machine. The reservations last until `held` is closed.
     """
     fixed = {key: address for key, address in config.ports.items() if address[1]}
-    if not fixed or sys.platform != "linux":
+    if not fixed or not IS_LINUX:
         return config
     with ExitStack() as claims:
         try:

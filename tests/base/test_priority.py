@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 import threading
 from typing import TYPE_CHECKING
@@ -48,3 +49,21 @@ def test_a_program_that_calls_a_command_keeps_its_priority() -> None:
     before = niceness()
     run_process_behind_serving()
     assert niceness() == before
+
+
+_LOWERED = """
+import os, subprocess
+from trilith.base import priority
+def of(pid):
+    return os.getpriority(os.PRIO_PROCESS, pid), os.sched_getscheduler(pid)
+before = of(0)
+priority.own_process()
+priority.run_process_behind_serving()
+with priority.at_serving_priority(lambda: subprocess.Popen("cat", stdin=subprocess.PIPE)) as child:
+    assert of(child.pid) == before != of(0)
+"""
+
+
+@pytest.mark.system
+def test_a_process_with_a_lowered_priority_can_start_one_with_the_original_priority() -> None:
+    subprocess.run([sys.executable, "-c", _LOWERED], check=True)

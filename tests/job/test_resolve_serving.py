@@ -34,5 +34,7 @@ def test_threads_serve_a_job_that_needs_more_than_shared_rows(changes, reason) -
 
 def test_a_child_serves_by_default_if_the_system_has_memory_files(monkeypatch) -> None:
     assert why() == ""
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda-forge's Python
+    assert why() == ""
+    monkeypatch.setattr("trilith.base.system.IS_LINUX", False)
     assert "shared memory" in why()

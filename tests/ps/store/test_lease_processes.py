@@ -17,9 +17,9 @@ import pytest
 from tests.ps.store.leases import take
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import StoreInUseError
+from trilith.base.system import start_ticks
 from trilith.ps.store.lease_record import (
     LeaseHolder,
-    _start_ticks,
     encode_lease,
     lease_in_force,
     read_leases,
@@ -41,7 +41,7 @@ ROOT = Path(__file__).parents[3]
 def holder_of(process: subprocess.Popen[bytes]) -> LeaseHolder:
     """A process as the one that holds a lease."""
     own = LeaseHolder.of_this_process("job a")
-    return dataclasses.replace(own, pid=process.pid, started=_start_ticks(process.pid) or 0)
+    return dataclasses.replace(own, pid=process.pid, started=start_ticks(process.pid) or 0)
 
 
 def test_a_dead_process_of_this_machine_is_seen_at_once(
