@@ -37,7 +37,7 @@ help:
 	@echo "make reference    Regenerate docs/reference/job-file.md and the Grafana dashboard"
 	@echo "make wheel        Build dist/*.whl for installation on cluster machines"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
-	@echo "make smoke        Test the wheel with its oldest and newest dependencies, as an upgrade from the last release"
+	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"
 	@echo "make clean        Remove .venv, caches and runs"
 
 $(INSTALLED): pyproject.toml constraints.txt

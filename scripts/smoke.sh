@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# smoke.sh PYTHON [lowest-direct] [highest]: the wheel of this checkout with the lowest and the newest libraries that
-# pyproject.toml allows. PYTHON has uv; SMOKE_PYTHON, if set, is the Python to try. Some five minutes each, most for compiling.
+# smoke.sh PYTHON [lowest-direct] [highest]: tests this checkout's wheel with the oldest allowed libraries on PYTHON, which has uv,
+# and with the newest libraries on a second Python, which SMOKE_PYTHON can name. Each takes about five minutes, mostly to compile.
 set -euo pipefail
+unset PYTHONDONTWRITEBYTECODE
 python=$(realpath --no-symlinks "$1")
 shift
 [ $# -gt 0 ] || set -- lowest-direct highest
@@ -12,6 +13,22 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$python" -m uv --quiet "$@"; }
 
+# Print the path of another Python version that has Ray. Prefer conda-forge's build, which lacks some of the usual functions.
+second_python() {
+    local versions version
+    versions=$(printf '%s\n' 3.14 3.13 3.12 3.11 | grep -vxF "$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')")
+    if command -v micromamba >/dev/null; then
+        micromamba create -qy -p "$work/python" --override-channels -c conda-forge "python=${versions::4}" >&2 &&
+            echo "$work/python/bin/python" && return
+    fi
+    for version in $versions; do
+        "$python" -m uv python find --system "$version" 2>/dev/null && return
+    done
+    echo "No second Python was found. Run '$python -m uv python install ${versions::4}', or set SMOKE_PYTHON." >&2
+    return 1
+}
+[[ $* != *highest* ]] || second=${SMOKE_PYTHON:-$(second_python)}
+
 # Both commands, a closed loop over HTTP and gRPC with kernels from a folder, hostile clients, a cluster, and the last release's
 # program and stores.
 tests=(
@@ -20,8 +37,10 @@ tests=(
     tests/base/jit/test_kernel_folder.py
     tests/serving/server/test_http.py
     tests/serving/server/test_hostile_http.py
+    tests/base/rpc/test_undecodable.py
+    tests/cluster/admin/test_messages.py
     tests/released
-    tests/cluster/fleet/ray/test_on_a_cluster.py::test_one_worker_and_one_shard_end_where_one_process_does
+    tests/cluster/fleet/ray/test_closed_loop.py  # grpcio 1.76 fails it
 )
 
 uv build --wheel --out-dir "$work/new" .
@@ -37,13 +56,14 @@ else
 fi
 # Tests find the wheel there, and not these sources.
 mkdir "$work/tests"
-cp -r tests examples docs pyproject.toml "$work/tests"
+tar -c --exclude __pycache__ tests examples docs cluster/ray.env pyproject.toml | tar -x -C "$work/tests"
 
 for resolution; do
-    echo "== $resolution"
+    [ "$resolution" = highest ] && tried=$second || tried=$python
     venv=$work/$resolution
-    uv venv --seed --python "${SMOKE_PYTHON:-$python}" "$venv"
-    uv pip install --python "$venv" --resolution "$resolution" --only-binary :all: --compile-bytecode -r "$root/pyproject.toml"
+    uv venv --seed --python "$tried" "$venv"
+    echo "== $resolution on $("$venv/bin/python" -VV)"
+    uv pip install --python "$venv" --resolution "$resolution" --only-binary :all: -r "$root/pyproject.toml"
     "$venv/bin/pip" freeze | tee "$work/libraries.txt" | paste -sd ' '
     uv pip install --python "$venv" --constraints "$work/libraries.txt" hypothesis openapi-spec-validator psutil pytest pytest-timeout
     for wheels in "$work/old" "$work/new"; do
