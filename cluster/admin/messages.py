@@ -155,7 +155,8 @@ def _each(change: _Change | None, values: Mapping[Any, Any]) -> dict[Any, Any]:
 
 
 _RULES: dict[str, tuple[_Change, _Change]] = {
-    "Metric": (lambda value: {"value": value}, _metric_of),
+    # protobuf 5 accepts no dict for a message in a map.
+    "Metric": (lambda value: pb.Metric(value=value), _metric_of),
     "Pausable": (pausable_message, pausable_of),
     "Ranges": (ranges_message, ranges_of),
 }
