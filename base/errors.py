@@ -62,6 +62,10 @@ class NonFiniteGradientError(PsError):
         )
 
 
+class NonFiniteWeightsError(PsError):
+    """Training diverged, so the model is neither saved nor served."""
+
+
 class TableFullError(PsError):
     """A table reached capacity_rows and eviction is disabled. No update was applied."""
 

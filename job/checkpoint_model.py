@@ -13,6 +13,7 @@ from trilith.base.errors import (
 )
 from trilith.job.plan import TrainedModel, spread
 from trilith.ps.dense import DenseStore
+from trilith.ps.gradients import check_weights
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
@@ -142,6 +143,6 @@ def _bases(
         sorted(manifest.shards, key=lambda chain: chain.shard), specs, strict=True
     ):
         read = read_whole_shard(location, manifest, chain, with_state=with_state, buckets=buckets)
-        block = taken_over(read, spec, reset_filter, resliced)
+        block = check_weights(spec, taken_over(read, spec, reset_filter, resliced))
         begun = DenseStore([one for one in spec.dense if one.key not in block.dense], spec.seed)
         yield replace(block, dense={**block.dense, **begun.export()})

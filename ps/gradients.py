@@ -1,4 +1,4 @@
-"""Validate gradients before they are applied."""
+"""Validate gradients before they are applied, and weights before they are saved or served."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.errors import NonFiniteGradientError
+from trilith.base.errors import NonFiniteGradientError, NonFiniteWeightsError
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
+    from trilith.ps.block.block import Block
+    from trilith.ps.shard_spec import ShardSpec
 
 # Sums of squares of larger values could overflow float32 (ps.kernels.optimize).
 GRADIENT_LIMIT = 1e15
@@ -23,3 +25,16 @@ def check_gradient(where: str, grads: F32) -> None:
     flat = for_kernel(np.ascontiguousarray(grads, np.float32)).reshape(-1)
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
+
+
+def check_weights(spec: ShardSpec, block: Block) -> Block:
+    """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
+    trained = {one.name for one in spec.tables if not one.is_state}
+    found = [(name, one.weights) for name, one in block.tables.items() if name in trained]
+    for name, weights in found + [(name, one.weights) for name, one in block.dense.items()]:
+        if not np.isfinite(weights).all():
+            raise NonFiniteWeightsError(
+                f"training diverged: {name!r} has NaN or infinite weights, so the model cannot be saved "
+                "or served; lower the learning rate or scale the inputs, and train again"
+            )
+    return block

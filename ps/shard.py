@@ -16,7 +16,7 @@ from trilith.ps.delay import compensated
 from trilith.ps.dense import DenseStore
 from trilith.ps.digest import digest_of
 from trilith.ps.example_push import ShardSteps, check_optimizer, learn_checked
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_gradient, check_weights
 from trilith.ps.handle import Done
 from trilith.ps.messages import Pulled, PushReceipt, ShardStats
 from trilith.ps.progress import Progress
@@ -272,8 +272,9 @@ class Shard:
 
         Call this right after seal(), or newer changes appear both in the snapshot and in the next update.
         Expired rows that are not yet freed are included, because a rollback can revive them.
+        Raises NonFiniteWeightsError.
         """
-        return self._export(sealed_us, with_overdue=True)
+        return check_weights(self.spec, self._export(sealed_us, with_overdue=True))
 
     def _export(self, sealed_us: int, *, with_overdue: bool) -> Block:
         return replace(

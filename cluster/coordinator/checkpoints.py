@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import (
     BlockGapError,
+    NonFiniteWeightsError,
     NotLeadingError,
     PsError,
     ShardUnavailableError,
@@ -317,7 +318,7 @@ class Checkpoints:
         """Handle each shard leader's error with a restore, a health check or a log message."""
         for shard, error in errors.items():
             match error:
-                case StaleTermError():
+                case StaleTermError() | NonFiniteWeightsError():
                     raise error
                 case BlockGapError():
                     self._job.notify(f"restoring shard {shard} from the checkpoint store: {error}")

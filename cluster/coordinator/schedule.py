@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError
+from trilith.base.errors import NonFiniteWeightsError, PsError
 from trilith.cluster.coordinator.pace import checkpoint_s, seal_s
 from trilith.worker.errors import WorkerStateError
 
@@ -47,8 +47,8 @@ class Schedule:
     """The coordinator's background threads, which publish model versions, checkpoint and renew the store
     lock.
 
-    A failure is logged once and retried. `state_error` is set if the worker state can no longer be saved,
-    which must end the job.
+    A failure is logged once and retried. `state_error` is set if the model or the worker state can no longer be
+    saved, which must end the job.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class Schedule:
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
-        self.state_error: WorkerStateError | None = None
+        self.state_error: WorkerStateError | NonFiniteWeightsError | None = None
 
     def seal(self) -> None:
         """Create a model version at every sync interval, unless a checkpoint has just created one."""
@@ -107,6 +107,8 @@ class Schedule:
     def _attempt(self, do: Callable[[], object]) -> str | None:
         try:
             do()
+        except NonFiniteWeightsError as error:
+            self.state_error = error
         except PsError as error:
             return None if self._job.lifecycle.stop_if_replaced(error) else str(error)
         except WorkerStateError as error:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
+from trilith.ps.gradients import check_weights
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
@@ -243,7 +244,7 @@ class ConcurrentShard:
 
         A repeated or late request has no effect. If the shard has already used the number
         (ps.server.unattended), it takes the next one. A version that an error interrupted is finished first.
-        Raises NotLeadingError.
+        Raises NotLeadingError or NonFiniteWeightsError.
         """
         self.prepare_seal()
         self.cut(epoch, sealed_us, self._first_turn_rows)
@@ -348,7 +349,10 @@ class ConcurrentShard:
                     return
                 # The shard returns each block only once, so keep it until it is published.
                 self._gathered = self._gathered or self._shard.gather(_GATHER_ROWS)  # 2
-                if self._gathered is not None:
+            if self._gathered is not None:
+                # A diverged version stays here, and so blocks all later ones.
+                check_weights(self.spec, self._gathered)
+                with self._lock:
                     self._hand_on(self._gathered, self._cut_rows)
                     self._gathered = None
                     return

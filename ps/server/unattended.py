@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NotLeadingError
+from trilith.base.errors import NonFiniteWeightsError, NotLeadingError
 
 if TYPE_CHECKING:
     from trilith.ps.server.shard_server import ShardServer
@@ -36,5 +36,5 @@ class UnattendedEpochs:
         while not self._stopped.wait(min(self._every_s, _TIMEOUT_S)):
             try:
                 self._server.seal_unattended(after_s)
-            except NotLeadingError:
-                continue  # the shard has just been replaced
+            except (NotLeadingError, NonFiniteWeightsError):
+                continue  # the shard has just been replaced, or the next coordinator will end the job

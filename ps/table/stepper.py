@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -52,9 +53,10 @@ class ExampleStepper:
         self._now_s = -1
 
     def predict(self) -> float | None:
-        """Return the example's prediction without any side effect, or None if one of its IDs has no row."""
+        """Return the example's prediction without any side effect, or None if it is not finite or an ID has no row."""
         self._kernel(*self._predicting)
-        return None if -1 in self._found.tolist() else float(self._prediction[0])
+        found = float(self._prediction[0])
+        return found if math.isfinite(found) and -1 not in self._found.tolist() else None
 
     def learn(self, now_s: int, salt: int) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
