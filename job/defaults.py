@@ -134,7 +134,7 @@ class Defaults:
             return replace(found, fields=max(1, layout.things))
         return found
 
-    def dense_optimizer(self, variable: str) -> Optimizer:
+    def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
         """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
         if self.job.settings.dense.optimizer is not None:
             return self.job.settings.dense.optimizer
@@ -145,6 +145,12 @@ class Defaults:
         if variable.rpartition(".")[2] != LINEAR:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
+        is_standard = layout.standardised and layout.normalised == layout.numbers
+        if is_standard and not self._model.has_layers:
+            # The slopes of a regression must reach a norm of up to 2. Several shards take few, large batches.
+            train = self.job.settings.train
+            rate = 2 if train.shards > 1 and train.grain != "batch" else 0.5
+            return AdaGrad(learning_rate=rate / (1 + layout.dense_width) ** 0.5)
         if self._updates_per_example:
             return AdaGrad(initial_accumulator=1.0)
         return AdaGrad()

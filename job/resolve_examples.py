@@ -15,6 +15,7 @@ from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.history import History
+from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.features.vector import EncodedText
 from trilith.model.heads import Head, HeadLabels
@@ -68,14 +69,16 @@ def feature_spec(
     """Build the job's features with the given order and slots. Raises JobFileError.
 
     learned: The stored model, if any. Numeric features that were trained without scaling stay unscaled.
-    stored: The features of the stored or base model, which fix the versions of text encoders and the
-        default pooling of histories.
+    stored: The features of the stored or base model, which fix the versions of text encoders, the
+        default pooling of histories and the kind of learned scaling.
     """
     sections = job.settings.features
     names = [section.name for section in sections]
     unscaled = set() if learned is None else _unscaled(learned, names)
     reset = () if learned is None else learned.reset
     known = {one.name: dict(one.settings) for one in stored or () if one.name not in reset}
+    labels = job.settings.labels or [job.settings.label]
+    is_squared = all(one is not None and one.loss == "squared" for one in labels)
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
         path = ("features", place)
@@ -116,6 +119,9 @@ def feature_spec(
                 feature = feature.pinned(known.get(feature.name))
         if is_unstable_sum(feature, job) and "pooling" not in section.model_fields_set:
             feature = _with_default_pooling(feature, known, names)
+        if isinstance(feature, Numeric) and feature.normalised:
+            scale = known.get(feature.name, {}).get("scale")
+            feature = replace(feature, standardised=scale == STANDARDIZED if scale else is_squared)
         features[place] = feature
     missing = job.settings.missing
     with errors.located_at("features"):

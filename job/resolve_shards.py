@@ -16,6 +16,7 @@ from trilith.job.parameters import InitializerSection, TableSection
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_examples import has_clock, named_features
 from trilith.model.features import describe_features
+from trilith.model.sample_weights import HISTOGRAM
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.dense import DenseSpec
@@ -84,7 +85,7 @@ def shard_specs(
             DenseSpec(
                 name,
                 shape.shape,
-                shape.optimizer or defaults.dense_optimizer(name),
+                shape.optimizer or defaults.dense_optimizer(name, features.layout),
                 None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
                 shape.parts,
                 shape.initial,
@@ -94,6 +95,8 @@ def shard_specs(
         if any(isinstance(table.optimizer, Kalman) for table in tables):
             names = (("", 1), *((field.name, 1) for field in features.layout.fields))
             dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
+        if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
+            dense.append(HISTOGRAM)
     _check_sizes(job, features, model, dense, errors)
     fingerprint = f"{job.name}@{_fingerprint(job, features, tables, dense)}"
     with errors.located_at("tables"):

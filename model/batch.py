@@ -149,10 +149,13 @@ class Batch:
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
+        weights = self.weights
+        if weights is not None:  # keep them in the range of the metrics' fixed-point sums
+            weights = np.clip(weights, 2.0**-16, 2.0**24) * (weights > 0)
         if self.sampling is None or self.sampling.correction == "weight":
-            return self.weights
+            return weights
         counts = self.sampling.counts(labels)
-        return counts if self.weights is None else counts * self.weights
+        return counts if weights is None else counts * weights
 
     def part(self, rows: slice, spans: Spans) -> Batch:
         """Return a view of a contiguous range of examples. `spans` are the stream offsets of that range."""

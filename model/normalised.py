@@ -3,7 +3,7 @@
 Both are dense variables updated by the same pushes as the weights, so checkpoints and replicas include them.
 A numeric input is quantile-normalized to a normal score. For normal data, this equals the usual z-score, and
 for log-normal data, the z-score of the logarithm. Scores are always bounded, so units, outliers, IDs and
-timestamps do no harm.
+timestamps do no harm. A regression needs linear inputs, so it gets bounded z-scores (ADR 0109).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from trilith.base.jit.decorators import BRIEF
 from trilith.model.batch import Gradients
 from trilith.model.candidates import forward_candidates
 from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
-from trilith.model.loss import LOGISTIC
+from trilith.model.loss import LOGISTIC, Loss
 from trilith.model.model import DenseShape, LayeredModel
 from trilith.model.scratch import SavedForward
 from trilith.ps.optimizers.quantiles import (
@@ -36,12 +36,16 @@ if TYPE_CHECKING:
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
     from trilith.model.graph import GraphInputs, Value
-    from trilith.model.loss import Loss
     from trilith.model.model import Layered, Model
 
 QUANTILES = "quantiles"
 # A score large enough that subtracting an offset loses no precision.
 _FAR = 2.0**40
+# Z-scores reach this many times as far as normal scores, which is 12 standard deviations.
+_REACH = np.float32(5)
+# The share of the values that each quantile stands for.
+_MASSES = np.exp(-0.5 * SCORES.astype(np.float64) ** 2) * np.gradient(SCORES)
+_MASSES /= _MASSES.sum()
 
 
 class Normaliser:
@@ -55,6 +59,24 @@ class Normaliser:
         self._width = layout.dense_width
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
         self._level: F32 = np.empty(len(SCORES), np.float32)
+        self._linear = layout.standardised
+        self._last: tuple[bytes, F32, F32] | None = None
+
+    def _knots(self, known: F32) -> tuple[F32, F32 | None]:
+        """Return the values that map to SCORES, and a factor for each input's score if any is linear."""
+        if not self._linear:
+            return known, None
+        if self._last is None or self._last[0] != known.tobytes():
+            quantiles, rows = known[:, 1:], np.isin(["", *self.names], self._linear)
+            mean = quantiles @ _MASSES[:, None]
+            deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
+            # If one gap spans nearly all of the range, the column is a flag or has a sentinel such as 999999.
+            rows &= np.diff(quantiles).max(axis=1) < 0.95 * np.ptp(quantiles, axis=1)
+            knots, factors = known.copy(), np.ones(self._width, np.float32)
+            knots[rows, 1:] = (mean + deviation * _REACH * SCORES)[rows]
+            factors[self._columns[rows[1:]]] = _REACH
+            self._last = known.tobytes(), knots, factors
+        return self._last[1:]
 
     def dense_shapes(self) -> dict[str, DenseShape]:
         """Return the shape of the `quantiles` variable: a count and the quantiles of each normalized feature.
@@ -72,7 +94,7 @@ class Normaliser:
         return {QUANTILES: samples_of(dense, self._columns)}
 
     def scores(self, dense: F32, known: F32 | None, own: Mapping[str, F32]) -> F32:
-        """Return the numeric inputs (float32[n, k]) quantile-normalized to a standard normal distribution.
+        """Return the numeric inputs (float32[n, k]) as normal scores or z-scores.
 
         known: The running quantiles from the shard.
         own: This batch's gradient(), for columns without running quantiles. A column with neither becomes 0.
@@ -81,24 +103,18 @@ class Normaliser:
             return dense
         if own:
             known = with_own_quantiles(known, own[QUANTILES])
+        knots, factors = self._knots(np.ascontiguousarray(known))
         out = np.empty_like(dense)
         write = normal_scores_of_few if dense.size <= BRIEF else normal_scores
-        write(
-            np.ascontiguousarray(dense),
-            self._columns,
-            np.ascontiguousarray(known[1:]),
-            SCORES,
-            self._level,
-            out,
-        )
-        return out
+        write(np.ascontiguousarray(dense), self._columns, knots[1:], SCORES, self._level, out)
+        return out if factors is None else out * factors
 
     def graph(self, numbers: Value, known: F32) -> Value:
         """Add quantile normalization (see scores()) to an ONNX graph, as a sum of clipped linear segments."""
         if not self.names:
             return numbers
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
-        quantiles[self._columns] = np.maximum.accumulate(known[1:, 1:], axis=1)
+        quantiles[self._columns] = np.maximum.accumulate(self._knots(known)[0][1:, 1:], axis=1)
         levels = self.scores(quantiles.T.copy(), known, {}).T
         least, most = self.scores(
             np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32), known, {}
@@ -187,9 +203,11 @@ class Normalised:
         return replace(inputs, batch=replace(batch, dense=dense))
 
     def _batch_logits(self, found: F32, inputs: Inputs) -> F32:
-        """Convert a batch's scores to logits in place, even if weighted negatives precede any base rate."""
+        """Convert a batch's scores to logits in place, even if heavy examples precede any base rate."""
         logits, sampling = self._logits(found, inputs.dense), inputs.batch.sampling
         is_weighted = sampling is not None and sampling.correction == "weight"
+        if inputs.batch.weights is not None and type(self.loss) is Loss:
+            is_weighted |= inputs.batch.weights.max(initial=0) > 2
         if is_weighted and self._initial_bias is None and inputs.dense[self.loss.variable][0] <= 0:
             logits += _earlier_log_odds(inputs.batch)
         return logits

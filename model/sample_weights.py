@@ -1,25 +1,41 @@
-"""Sample weights, read from a column."""
+"""Sample weights, read from a column and scaled so that only their ratios matter (ADR 0109)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.base.section import Text, key, section
+from trilith.ps.dense import DenseSpec
+from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32
-    from trilith.model.features.rows import InputRows
+    from collections.abc import Mapping
 
-# Keeps one example from permanently outweighing all others, and the integer metric sums in range.
-LARGEST_WEIGHT = 1e6
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch
+    from trilith.model.features.rows import InputRows
+    from trilith.model.loss import Loss
+
+# Positive weights are clipped to this range, which leaves room in float32 for the weights of downsampling.
+_RANGE = 1e-32, 1e32
 _FEATURE = "weight"
+_LEVELS = 2.0 ** np.arange(127, -128, -1)
+# The number of recent examples, then their share at each level of weight, for negatives and for positives.
+HISTOGRAM = DenseSpec("labels.weights", (1 + 2 * len(_LEVELS),), RunningMean(1 + 2 * len(_LEVELS)))
+# An outlier counts at most this many times as much as the heaviest common weight of its class.
+_OUTLIER = 16
+# No class has a typical weight above this many units.
+_HEAVIEST = 16
+# Metrics sum in fixed point, which suits common weights in this range.
+_FOR_METRICS = 2.0**-4, 2.0**14
 
 
 @section
 class WeightSpec:
-    """The weight of each example in training and in metrics. An example with weight 3 counts three times.
+    """The weight of each example in training and in metrics. Only the ratios of weights matter.
 
     Use weights to correct for a log with downsampled negatives, or to express the value of an example.
     """
@@ -27,7 +43,7 @@ class WeightSpec:
     schema_name = "WeightSection"
 
     column: Text = key(
-        "Column that holds the example weight, from 0 (ignored in training and metrics) to 1,000,000. "
+        "Column that holds the example weight, a finite number from 0 (ignored in training and metrics). "
         "Records without a weight are quarantined.",
         "importance",
     )
@@ -38,8 +54,42 @@ class WeightSpec:
         Raises FeatureError if the column is missing.
         """
         numbers = rows.numbers(_FEATURE, self.column)
-        bad = ~((numbers.values >= 0.0) & (numbers.values <= LARGEST_WEIGHT))
+        bad = ~((numbers.values >= 0.0) & np.isfinite(numbers.values))
         if bad.any():
             rows.reject(numbers.missing, _FEATURE, self.column, "is missing")
-            rows.reject(bad, _FEATURE, self.column, "is not a number from 0 to 1,000,000")
-        return np.where(bad, 0.0, numbers.values).astype(np.float32)
+            rows.reject(bad, _FEATURE, self.column, "is not a finite, non-negative number")
+        weights = np.clip(numbers.values, *_RANGE).astype(np.float32)
+        return np.where(bad | (numbers.values == 0), np.float32(0), weights)
+
+
+class Scaled(NamedTuple):
+    """A batch with its weights for training, the update of HISTOGRAM, and the unit of the weights in metrics."""
+
+    batch: Batch
+    update: Mapping[str, F32]
+    metrics_unit: float = 1.0
+
+
+def with_scaled_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> Scaled:
+    """Divide a batch's weights by a power of two, and limit outliers. Weights of 0 and 1 stay as they are."""
+    known, weights = dense.get(HISTOGRAM.name), batch.weights
+    if known is None or weights is None or batch.labels is None or not weights.any():
+        return Scaled(batch, {})
+    used = weights > 0
+    classes = ((batch.labels.reshape(batch.size, -1)[:, 0] > 0) & (not loss.of_numbers)).astype(int)
+    bins = len(_LEVELS) * classes[used] + 127 - np.rint(np.log2(weights[used])).astype(int)
+    own = np.bincount(bins, minlength=2 * len(_LEVELS))
+    counts = (own + np.rint(known[0] * known[1:])).reshape(2, -1)
+    # The heaviest sqrt(n) / 2 of a class's n examples are outliers, so that they cannot silence all others.
+    heavier = counts.cumsum(axis=1)
+    common = _LEVELS[(heavier > np.sqrt(heavier[:, -1:]) / 2).argmax(axis=1)] * counts.any(axis=1)
+    levels = np.minimum(_LEVELS, _OUTLIER * common[:, None])
+    mass = (counts * levels).sum(axis=1)
+    typical = (counts * levels**2).sum(axis=1) / np.maximum(mass, _LEVELS[-1])
+    # This is sum(w² e²) / sum(w e²), where e is the error of predicting the base rate.
+    unit = typical @ mass[::-1] / mass.sum() if mass.all() else typical.max()
+    unit = 2 ** np.rint(np.log2(max(unit, typical.max() / _HEAVIEST)))
+    scaled = np.minimum(weights, _OUTLIER * common[classes]) / unit
+    update = {HISTOGRAM.name: np.append(len(bins), own / len(bins)).astype(np.float32)}
+    metrics_unit = float(common.max() / np.clip(common.max(), *_FOR_METRICS))
+    return Scaled(replace(batch, weights=scaled.astype(np.float32)), update, metrics_unit)

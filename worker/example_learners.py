@@ -17,6 +17,7 @@ from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import QUANTILES, Normaliser, initial_logit_of
 from trilith.model.platt import SCALING, log_odds, scaling_of
+from trilith.model.sample_weights import with_scaled_weights
 from trilith.model.stacking import STACKING, stacking_of
 from trilith.model.tiers import TieredModel
 from trilith.ps.handle import ExampleShard
@@ -102,19 +103,23 @@ class ExampleLearner(SynchronousLearner):
     def _learn(self, ready: Ready) -> BatchResult:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
-        examples = self._push_of(ready)
+        dense = {} if ready.prepared.batch.weights is None else self._shard.pull_dense()
+        batch, histogram, unit = with_scaled_weights(ready.prepared.batch, self._loss, dense)
+        examples = self._push_of(ready._replace(prepared=replace(ready.prepared, batch=batch)))
+        if histogram:
+            examples = replace(examples, statistics={**examples.statistics, **histogram})
         if (state := ready.state).updates:
             event_ts_us = max(examples.event_ts_us, state.event_ts_us)
             updates = {**examples.state, **state.updates}
             examples = replace(examples, state=updates, event_ts_us=event_ts_us)
-        batch = ready.prepared.batch
         final: list[F32] = []
         if (self._scaling or self._stacking) and batch.size:
             observed = partial(self._observed, batch, examples, self._shard.pull_dense(), final)
             examples = replace(examples, observed=observed)
         try:
             learned = self._shard.learn_examples(examples)
-            return BatchResult(final[0] if final else learned, gradients=examples.statistics)
+            learned = final[0] if final else learned
+            return BatchResult(learned, gradients=examples.statistics, metrics_unit=unit)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
             step = empty_step(batch).without_gradients(reason)

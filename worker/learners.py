@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trilith.base.errors import NonFiniteGradientError
@@ -50,6 +51,16 @@ class Outcome(NamedTuple):
 
     prepared: Prepared
     learned: BatchResult
+
+    @classmethod
+    def of(cls, prepared: Prepared, learned: BatchResult) -> Outcome:
+        """Return the outcome with the batch's example weights in the unit of the metrics."""
+        batch, unit = prepared.batch, learned.metrics_unit
+        if unit != 1 and batch.weights is not None:
+            weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # avoid overflow
+            weights /= unit
+            prepared = replace(prepared, batch=replace(batch, weights=weights))
+        return cls(prepared, learned)
 
 
 class Learner(Protocol):
@@ -160,7 +171,7 @@ class SynchronousLearner:
     def advance(self) -> None:
         ready, self._next = self._next, None
         if ready is not None:
-            self._settled.append(Outcome(ready.prepared, self._learn(ready)))
+            self._settled.append(Outcome.of(ready.prepared, self._learn(ready)))
             self._in_doubt = None
 
     def collect(self) -> Sequence[Outcome]:
@@ -230,7 +241,7 @@ class BatchLearner(SynchronousLearner):
         if self._compensation is not None and pulled is not None:
             step = self._compensation.applied_to(step, ready.prepared, pulled)
         # Even if the call fails, it may have reached some shards.
-        self._in_doubt = Outcome(ready.prepared, step.learned(applied=True))
+        self._in_doubt = Outcome.of(ready.prepared, step.learned(applied=True))
         return self._client.push(step.push(self._generation, ready.state))
 
 

@@ -138,7 +138,7 @@ class PipelinedLearner:
             self._closed = True
             settled, self._settled = self._settled, []
             doubtful = [
-                Outcome(flight.ready.prepared, flight.step.learned(applied=True))
+                Outcome.of(flight.ready.prepared, flight.step.learned(applied=True))
                 for flight in self._flying
                 if flight.step is not None
             ]
@@ -220,7 +220,7 @@ class PipelinedLearner:
             self._flying.popleft()
             self._acknowledged += 1
             self._settled.append(
-                Outcome(flight.ready.prepared, step.learned(applied=receipt.applied))
+                Outcome.of(flight.ready.prepared, step.learned(applied=receipt.applied))
             )
             self._changed.notify_all()
 

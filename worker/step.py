@@ -13,6 +13,7 @@ from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
+from trilith.model.sample_weights import Scaled, with_scaled_weights
 from trilith.ps.delay import projections
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
@@ -56,6 +57,7 @@ class BatchResult:
     spoilers: The rows excluded because they made the batch's gradients unusable, int64[k].
     gradients: The gradients of dense variables by name, if known.
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
+    metrics_unit: The divisor of the example weights in metrics.
     """
 
     probabilities: F32 | None
@@ -63,6 +65,7 @@ class BatchResult:
     spoilers: I64 | None = None
     gradients: Mapping[str, F32] | None = None
     retrieval: RetrievalSample | None = None
+    metrics_unit: float = 1.0
 
     def of_first(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
@@ -93,6 +96,7 @@ class TrainingStep:
     spoilers: I64 | None = None
     origin: Origin | None = None
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
+    metrics_unit: float = 1.0
 
     def without_gradients(self, reason: str) -> TrainingStep:
         """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
@@ -119,7 +123,9 @@ class TrainingStep:
         # An empty batch has the same result either way.
         if not applied and self.probabilities.size:
             return BatchResult(None)
-        return BatchResult(self.probabilities, spoilers=self.spoilers, gradients=self.dense)
+        return BatchResult(
+            self.probabilities, None, self.spoilers, self.dense, None, self.metrics_unit
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,17 +179,17 @@ def step_of(
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
     does not come from a stream.
     """
-    inputs = Inputs(batch, lookups, rows, dense)
-    logits = model.forward(inputs)
+    inputs, loss = Inputs(batch, lookups, rows, dense), loss_of(model)
+    scaled = with_scaled_weights(batch, loss, dense)
+    logits = model.forward(Inputs(scaled.batch, lookups, rows, dense))
     if not np.isfinite(logits).all():
         return step_without_outliers(model, inputs, "the model's output is not finite")
-    loss = loss_of(model)
     predictions = loss.predictions(logits)
-    gradients = model.backward(errors_of(batch, loss, logits, predictions))
+    gradients = model.backward(errors_of(scaled.batch, loss, logits, predictions))
     scaling = scaling_of(model)
     if scaling is not None:
         predictions = scaling.scaled(batch, logits, dense[SCALING])
-    return _step(inputs, predictions, gradients)
+    return _step(inputs, predictions, gradients, scaled)
 
 
 def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> TrainingStep:
@@ -212,16 +218,16 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
 
 def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
     """Compute a step without some rows. Return None if its gradients are still unusable."""
-    dense = inputs.batch.dense.copy()
+    dense, loss = inputs.batch.dense.copy(), loss_of(model)
     dense[left_out] = 0.0
-    logits = model.forward(replace(inputs, batch=replace(inputs.batch, dense=dense)))
+    scaled = with_scaled_weights(replace(inputs.batch, dense=dense), loss, inputs.dense)
+    logits = model.forward(replace(inputs, batch=scaled.batch))
     if not np.isfinite(logits).all():
         return None
-    loss = loss_of(model)
     predictions = loss.predictions(logits)
-    errors = errors_of(inputs.batch, loss, logits, predictions)
+    errors = errors_of(scaled.batch, loss, logits, predictions)
     errors[left_out] = 0.0
-    step = replace(_step(inputs, predictions, model.backward(errors)), spoilers=left_out)
+    step = replace(_step(inputs, predictions, model.backward(errors), scaled), spoilers=left_out)
     try:
         step.check()
     except NonFiniteGradientError:
@@ -229,7 +235,7 @@ def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep |
     return step
 
 
-def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> TrainingStep:
+def _step(inputs: Inputs, probabilities: F32, gradients: Gradients, scaled: Scaled) -> TrainingStep:
     return replace(
         empty_step(inputs.batch),
         probabilities=probabilities,
@@ -238,7 +244,8 @@ def _step(inputs: Inputs, probabilities: F32, gradients: Gradients) -> TrainingS
             for table, lookup in inputs.lookups.items()
         },
         names=names_of(inputs.batch),
-        dense=gradients.dense,
+        dense={**gradients.dense, **scaled.update},
+        metrics_unit=scaled.metrics_unit,
     )
 
 

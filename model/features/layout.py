@@ -34,7 +34,7 @@ class FidField:
 class FeatureLayout:
     """A model's categorical fields and the names of its dense inputs, in specification order.
 
-    normalised: The dense inputs that are quantile-normalized.
+    normalised: The dense inputs that have a learned scaling. standardised: Those for which it is linear.
     counted: The number of real-time count features, which come last among the dense inputs.
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item.
@@ -46,6 +46,7 @@ class FeatureLayout:
     counted: int = 0
     vectors: tuple[str, ...] = ()
     attributes: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
+    standardised: tuple[str, ...] = ()
 
     @cached_property
     def spans(self) -> Mapping[str, slice]:

@@ -33,6 +33,7 @@ Buckets = Literal["log2", "criteo"]
 # The range that float32 can hold with headroom for an update.
 _Number = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
+STANDARDIZED = "standardized"
 # The largest dense input. Times a weight of 1,000, it reaches the largest gradient that shards accept
 # (ps.gradients.GRADIENT_LIMIT). A larger input would get the whole batch rejected.
 LARGEST_INPUT = 1e12
@@ -54,6 +55,7 @@ class Numeric(DenseFeature):
     """A numeric feature, given to the model as a dense input without an embedding.
 
     By default, it is quantile-normalized from the stream, so units, outliers, IDs and timestamps do no harm.
+    With squared loss, it is standardized instead, which preserves linear relationships.
     If `mean` or `scale` is set, the input is (transform(x) - mean) / scale instead.
     """
 
@@ -89,6 +91,7 @@ class Numeric(DenseFeature):
     )
     # Whether the scaling is learned. If not, mean defaults to 0 and scale to 1.
     normalised: bool = False
+    standardised: bool = False  # whether the learned scaling is linear
     attribute_of: Name | None = attribute_key()
 
     def __post_init__(self) -> None:
@@ -133,12 +136,15 @@ class Numeric(DenseFeature):
         settings = DenseFeature.identity(self)
         settings["mean"] = 0.0 if self.mean is None else self.mean
         settings["scale"] = 1.0 if self.scale is None else self.scale
-        if not self.normalised:
-            del settings["normalised"]
+        for flag in ("normalised", "standardised"):
+            if not settings[flag]:
+                del settings[flag]
         return settings
 
     def meaning(self) -> dict[str, str]:
         # The default for missing values does not change what any weight means.
+        if self.standardised:
+            return {"column": self.column, "transform": self.transform, "scale": STANDARDIZED}
         if self.normalised:
             return {"column": self.column, "scale": "learned"}
         return {

@@ -209,6 +209,7 @@ class FeatureSpec:
             tuple(f.name for f in self.dense if f.normalised),
             0 if self.statistics is None else len(self.statistics.inputs),
             tuple(f.name for f in self.dense if f.is_vector),
+            standardised=tuple(f.name for f in self.dense if getattr(f, "standardised", False)),
         )
 
     @property

@@ -33,7 +33,7 @@ class FactorisationMachine:
     """
 
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
-        self._layout = layout
+        self._layout, self._is_precise = layout, bool(layout.standardised)
         self._dim = dim
         self._embedding = PairEmbedding(layout, dim)
         # Only pooled embeddings must be saved for the backward pass.
@@ -56,13 +56,13 @@ class FactorisationMachine:
 
     def forward(self, inputs: Inputs) -> F32:
         x = self._scratch.matrix("x", inputs.batch.size, self._width)
-        logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
+        logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense, self._is_precise)
         sums = self._embedding.forward_pairs(inputs, logits, x, self._columns)
         self._pending.put(inputs, (x, sums))
         return logits
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        logits = linear_logits(candidates.dense[LINEAR], candidates.numbers)
+        logits = linear_logits(candidates.dense[LINEAR], candidates.numbers, self._is_precise)
         nowhere = np.empty((0, 0), np.float32)
         self._embedding.add_candidates(candidates, logits, nowhere.reshape(-1), nowhere)
         return logits

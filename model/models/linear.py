@@ -23,12 +23,13 @@ def linear_shape(layout: FeatureLayout) -> DenseShape:
     return DenseShape((len(parts),), parts=(parts,))
 
 
-def linear_logits(weights: F32, dense: F32) -> F32:
+def linear_logits(weights: F32, dense: F32, precise: bool = False) -> F32:
     """Return bias + dense @ w as a new float32[n]. weights: float32[1 + D], bias first. dense: [n, D]."""
     logits = np.empty(len(dense), np.float32)
     logits.fill(weights[0])
     if dense.shape[1]:
-        logits += dense @ weights[1:]
+        # In float32, the rounding depends on the batch size, which shows in the large terms of a regression.
+        logits += dense @ (weights[1:].astype(np.float64) if precise else weights[1:])
     return logits
 
 

@@ -48,5 +48,5 @@ def test_a_weight_counts_as_so_many_records(tmp_path: Path) -> None:
         assert weighted[name] == pytest.approx(repeated[name]), name
     assert weighted["quarantined_by_reason"] == {
         "weight 'importance' is missing": 1,
-        "weight 'importance' is not a number from 0 to 1,000,000": 1,
+        "weight 'importance' is not a finite, non-negative number": 1,
     }

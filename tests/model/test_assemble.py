@@ -276,11 +276,11 @@ def test_weights_are_read_as_any_number_is() -> None:
         assert WeightSpec("x").extract(rows).tolist() == [2.0, 0.0]
         assert not rows.rejections
     rows = rows_of(pa.array(["1.5", "", "-1", "inf", "heavy", "1000001", "true"]))
-    assert WeightSpec("x").extract(rows).tolist() == [1.5, 0, 0, 0, 0, 0, 1]
-    unusable = "weight 'x' is not a number from 0 to 1,000,000"
+    assert WeightSpec("x").extract(rows).tolist() == [1.5, 0, 0, 0, 0, 1_000_001, 1]
+    unusable = "weight 'x' is not a finite, non-negative number"
     assert {row: bad.reason for row, bad in rows.rejections.items()} == {
         1: "weight 'x' is missing",
-        **dict.fromkeys([2, 3, 4, 5], unusable),
+        **dict.fromkeys([2, 3, 4], unusable),
     }
 
 

@@ -54,7 +54,8 @@ _ABOUT = (
     "a linear weight (logistic, fm, deepfm), it precedes the embedding. The dense variable 'linear' holds the "
     "bias and the weights of numeric features. The logit starts at the job's initial_bias if set, and otherwise "
     "at the log-odds of the observed rate, the second value of 'base_rate'. Numeric features with 'quantiles' "
-    "enter the model as normal scores. A variable 'labels.…' instead of 'base_rate' means that the labels are "
+    "enter the model as normal scores, or as z-scores by the mean and deviation of the quantiles if their "
+    "scale is 'standardized'. 'labels.weights' only serves training. Another variable 'labels.…' instead of 'base_rate' means that the labels are "
     "numeric or that there are several: see docs/guides/labels.md."
 )
 
