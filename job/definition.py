@@ -25,6 +25,7 @@ _INNER_KEYS = {
     "serve": ("recommend", "uncertainty", "random_share"),
     "guard": ("columns",),
 }
+_HOW_TO_TRAIN = {"quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"}
 
 
 def definition_of(job: LoadedJob) -> dict[str, Any]:
@@ -52,3 +53,22 @@ def definition_of(job: LoadedJob) -> dict[str, Any]:
         folder = job.document.folder
         found["base"] = root["base"] | {key: url_or_path(one, folder) for key, one in paths.items()}
     return found
+
+
+def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys of a job that say how it runs, rather than which model it has."""
+    found = {}
+    for name, value in keys.items():
+        if isinstance(value, dict) and name in (*_INNER_KEYS, "train"):
+            own = _INNER_KEYS.get(name) or value.keys() - _HOW_TO_TRAIN
+            if rest := {key: one for key, one in value.items() if key not in own}:
+                found[name] = rest
+        elif name not in (*_WHOLE_KEYS, "base", "train", "serve"):
+            found[name] = value
+    return found
+
+
+def code_of(keys: dict[str, Any]) -> list[str]:
+    """Return the Python functions and classes that a job's model imports, as MODULE:NAME."""
+    names = [one["function"] for one in (keys.get("computed") or {}).values()]
+    return [*filter(None, [*names, (keys.get("model") or {}).get("module")])]

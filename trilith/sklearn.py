@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from copy import copy
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
@@ -72,23 +73,27 @@ class _Estimator(BaseEstimator):
         return hasattr(self, "model_")
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Train a new model."""
-        if self.__sklearn_is_fitted__():
-            del self.model_
+        """Train a new model. A failure leaves the estimator unchanged."""
+        new = copy(self)
+        new.__dict__.pop("model_", None)
+        self.__dict__ = new._fit(X, y, sample_weight).__dict__  # noqa: SLF001
+        return self
+
+    def _fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
         table = self._examples(X, y, sample_weight)
         if self.shuffle and self.time is None:
             table = table.take(check_random_state(self.random_state).permutation(len(table)))
-        model = self._new_model(table).fit(table)
+        model = self._new_model(table).fit(table, shuffle=False)
         # Statistics and histories, which repeated rows would distort, need a time.
         if "passes" not in model.settings["train"] and not model.settings.get("event_time"):
             for _ in range(1, min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)):
-                model.partial_fit(table)
+                model.partial_fit(table, shuffle=False)
         self.model_ = model
         return self
 
     def _partial_fit(self, table: pa.Table) -> Self:
         model = self.model_ if self.__sklearn_is_fitted__() else self._new_model(table)
-        self.model_ = model.partial_fit(table)
+        self.model_ = model.partial_fit(table, shuffle=self.shuffle)
         return self
 
     def _predict(self, X: Any) -> NDArray[np.float64]:
@@ -186,7 +191,7 @@ class Classifier(ClassifierMixin, _Estimator):
         dim: The size of each embedding. None uses the default of the model.
         passes: The number of passes over the data of each call. None means one, but `fit` then makes up to 10
             over fewer than 2,000 rows, if there is no `time`.
-        shuffle: Whether `fit` shuffles the rows if there is no `time`.
+        shuffle: Whether each call shuffles its rows if there is no `time`.
         random_state: The seed for the shuffle and the initial weights.
         settings: Any other keyword arguments of `trilith.Model`.
 

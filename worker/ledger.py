@@ -20,7 +20,7 @@ from trilith.worker.stream.reader import LOST
 from trilith.worker.usability import Usability
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     import pyarrow as pa
 
@@ -164,6 +164,21 @@ class Ledger:
     def forget_unusable(self) -> None:
         """Judge the records that follow without those that came before."""
         self._usability = Usability(self._max_unusable)
+
+    def forget_partitions(self, names: Iterable[str]) -> None:
+        """Drop the offsets of partitions whose counted records will never be read again."""
+        for name in names:
+            self.positions.pop(name, None)
+            self.quarantine.forget(name)
+
+    def checked(self, batches: Iterable[Prepared]) -> Iterator[Prepared]:
+        """Yield batches without counting them. Raises UnusableDataError if training on them would."""
+        for one in batches:
+            self._judge(one, BatchResult(None))
+            self.check_usable()
+            yield one
+        self.check_usable(has_ended=True)
+        self.forget_unusable()
 
     def check_usable(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""

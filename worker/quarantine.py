@@ -116,6 +116,11 @@ class Quarantine:
         self._counted_upto = dict(state.counted_upto)
         self._dropped_upto = dict(state.dropped_upto)
 
+    def forget(self, partition: str) -> None:
+        """Drop a partition's offsets, but not its counts."""
+        self._counted_upto.pop(partition, None)
+        self._dropped_upto.pop(partition, None)
+
     def add(self, rejected: Iterable[RejectedRecord]) -> int:
         """Count and write one batch's rejected records, and return how many were new."""
         ordered = sorted(rejected, key=lambda r: (r.partition, r.offset))

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+TABLE_PREFIX = "table-"
+
 
 class MemorySource:
     """A table as a stream with one partition, which is named after a hash of the table's contents.
@@ -36,7 +38,7 @@ class MemorySource:
             digest = xxhash.xxh3_64()
             for at in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
                 digest.update(memoryview(self._rows(at).serialize()))
-            self._name = f"table-{digest.hexdigest()}"
+            self._name = TABLE_PREFIX + digest.hexdigest()
         return self._name
 
     @name.setter

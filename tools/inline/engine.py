@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.weights import ModelWeights
 from trilith.tools.inline.original_ids import OriginalIds
+from trilith.tools.inline.past_tables import PastTables
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
@@ -33,18 +35,22 @@ from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import Any
 
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
+    from trilith.ps.block.block import Block
     from trilith.worker.batch_loop import Passes
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.ledger import Ledger
     from trilith.worker.state import WorkerState
     from trilith.worker.stream.preparation import Prepared
+
+# While a source is checked, up to this many records stay in memory. A longer source is read twice.
+_KEPT_RECORDS = 1 << 18
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +59,8 @@ class _Reading:
 
     source: Source
     passes: int
+    between_batches: Callable[[], None] = lambda: None
+    checks_first: bool = False
 
 
 class InlineEngine:
@@ -77,7 +85,11 @@ class InlineEngine:
         self.shards = shards or [Shard(spec) for spec in plan.shards]
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(plan.examples.features, self.client)
+        self.tables = PastTables(self.shards)
+        # By store, the number of records in the checkpoint that this model was last loaded from or saved as.
+        self.stored: dict[str, int] = {}
         features, settings = plan.examples.features, worker_settings(plan, 0, 1, staleness=0)
+        self._waiting = settings.waiting if plan.store is None else None
         self._loop = BatchLoop(
             plan.make_model(), features.layout, self._open, settings, Stages(clock)
         )
@@ -129,24 +141,34 @@ class InlineEngine:
         between_batches: Callable[[], None],
         *,
         passes: int,
+        checks_first: bool = False,
     ) -> None:
         """Train on the records of a finite source that the model has not trained on yet.
 
         passes: The passes to reach, including those of earlier calls.
+        checks_first: Read all records before training, so that unusable data leaves the model unchanged.
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
         at, stream = self.client.positions(), self._stream
         resume(source, positions_in_all_passes(at, passes), self.event_ts_us)
         recognise(source, [name for name in at if not pass_of(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
-        self._reading = _Reading(source, passes)
+        self._reading = _Reading(source, passes, between_batches, checks_first)
         self.ledger.forget_unusable()
         try:
             self._loop.learn(stream, stream.take_up(self.shards, []), between_batches)
+            if self._waiting is not None:
+                for name in source.partitions():  # all their labels have arrived
+                    shutil.rmtree(self._waiting.of(name), ignore_errors=True)
         finally:
-            self._reading = replace(self._reading, source=NoSource())
+            self._reading = _Reading(NoSource(), 1)
             self.ledger.validating = True
+            self.ledger.forget_partitions(self.tables.close())
             self.forget_changes()
+
+    def export(self, shard: Shard, now_us: int) -> Block:
+        """Return the whole state of one of the shards."""
+        return replace(shard.export(now_us), positions=self.tables.positions_of(shard))
 
     def forget_changes(self) -> None:
         """Drop the record of removed rows, which only a model update would empty."""
@@ -203,7 +225,23 @@ class InlineEngine:
         reading = self._reading
         train = replace(self.plan.train, passes=reading.passes)
         plan = replace(self.plan, source=reading.source, train=train)
-        return open_stream(plan, self.clock, *arguments)
+        for number, batches in open_stream(plan, self.clock, *arguments):
+            if reading.checks_first and not number:
+                kept = self._checked(batches)
+                again = open_stream(plan, self.clock, *arguments)
+                batches = next(again)[1] if kept is None else iter(kept)
+            yield number, batches
+
+    def _checked(self, batches: Iterable[Prepared]) -> list[Prepared] | None:
+        """Return all batches, or None if they are too many. Raises the errors of unusable data."""
+        kept, records = [], 0
+        for one in self.ledger.checked(batches):
+            self._reading.between_batches()
+            kept.append(one)
+            records += max(one.batch.size, one.records.end - one.records.begin)
+            if records > _KEPT_RECORDS:
+                kept.clear()
+        return kept if records <= _KEPT_RECORDS else None
 
 
 class _ShardWeights:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -22,14 +24,16 @@ from trilith.ps.store.description import describe
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
+from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
+from trilith.ps.store.snapshots import create_snapshot
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import oldest, stage_of
 from trilith.tools.inline.engine import InlineEngine
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
@@ -53,7 +57,7 @@ class EngineCopy:
 
 def copy_of(engine: InlineEngine) -> EngineCopy:
     engine.ids.settle()
-    shards = [encode_block(shard.export(sealed_us=0)) for shard in engine.shards]
+    shards = [encode_block(engine.export(shard, 0)) for shard in engine.shards]
     worker = engine.ledger.state().encode()
     return EngineCopy(describe(engine.plan.shards), shards, worker, dict(engine.ids.values))
 
@@ -96,27 +100,39 @@ def from_store(
     as_stored = specs_for(plan, location, manifest)
     plan = plan if manifest.aligned else replace(plan, shards=as_stored)
     shards = _restorer(location, notify).restore(manifest, plan.shards)
-    return _taken_over(plan, shards, state_in(manifest), clock)
+    engine = _taken_over(plan, shards, state_in(manifest), clock)
+    engine.stored[os.path.realpath(location.url)] = _records(manifest)
+    return engine
 
 
-def to_store(engine: InlineEngine, url: str, definition: Definition, notify: Notify) -> None:
-    """Write the model as a store's only checkpoint. A failure leaves the previous checkpoint in place.
+@contextmanager
+def to_store(
+    engine: InlineEngine, url: str, definition: Definition, notify: Notify, *, overwrite: bool
+) -> Iterator[str | None]:
+    """Write the model as a store's newest checkpoint, and delete earlier saves after the `with` block.
 
+    Yields the name of a new snapshot if the store had training that the model lacks, and otherwise None.
+    overwrite: Create no snapshot, and delete a job's checkpoints too.
     Raises StoreInUseError if a job is running on the store, or another StoreError.
     """
-    plan, clock = engine.plan, engine.clock
-    section = StoreSection(url, keep=KeepSection(checkpoints=1))
+    plan, clock, snapshot = engine.plan, engine.clock, None
+    section = StoreSection(url, keep=KeepSection(checkpoints=None))
     store = CheckpointStore(plan.name, section, clock=clock, notify=notify, successor=False)
     try:
-        with store.reading() as catalog:
-            at = Cursor(catalog.newest_cursor().epoch + 1, store.generation)
+        location = open_location(url)
+        catalog = CheckpointCatalog(location)
+        at, found = Cursor(catalog.newest_cursor().epoch + 1, store.generation), catalog.survey()
+        saves = {one.at: _records(one) for one in found.manifests.values() if _is_save(one)}
+        if not overwrite and found.newest and _is_ahead(found.newest, engine, url, saves.values()):
+            snapshot = f"replaced-{found.newest.at.epoch}"
+            create_snapshot(catalog, snapshot, found.newest.at, now_us=clock.now_us())
         store.begin(plan.shards, [ShardChain(one.shard, None, ()) for one in plan.shards], None)
-        location, headers, n_bytes = open_location(url), {}, 0
+        headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in plan.shards[0].tables), 0)
         for shard in engine.shards:
             # The whole shard, as the changes since an empty one.
             block = replace(
-                shard.export(clock.now_us()),
+                engine.export(shard, clock.now_us()),
                 base=False,
                 epoch=at.epoch,
                 generation=at.generation,
@@ -126,11 +142,34 @@ def to_store(engine: InlineEngine, url: str, definition: Definition, notify: Not
             headers[block.shard] = replace(block, tables={})
             rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
         worker = engine.ledger.state().encode()
-        store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
+        written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
         store.keep_definition(definition)
-        store.prune(dry_run=False)
+        engine.stored[os.path.realpath(url)] = _records(written)
+        yield snapshot
+        kept = () if overwrite else found.manifests.keys() - saves.keys()
+        with store.maintenance_held():
+            prune(catalog, KeepSection(checkpoints=1), now_us=clock.now_us(), pinned=kept)
     finally:
         store.close()
+
+
+def _records(manifest: Manifest) -> int:
+    return sum(manifest.positions.values())
+
+
+def _is_save(manifest: Manifest) -> bool:
+    """Return whether to_store() wrote a checkpoint. A job adds blocks to it, or compacts them."""
+    return all(one.base is None and len(one.blocks) == 1 for one in manifest.shards)
+
+
+def _is_ahead(newest: Manifest, engine: InlineEngine, url: str, saves: Collection[int]) -> bool:
+    """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
+    if (known := engine.stored.get(os.path.realpath(url))) is not None:
+        return known != _records(newest)
+    own = engine.tables.positions_of(engine.shards[0])
+    has_more = any(offset > own.get(name, 0) for name, offset in newest.positions.items())
+    is_related = any(own.get(name) for name in newest.positions)
+    return has_more and (is_related or _records(newest) not in saves)
 
 
 def _restorer(location: Location, notify: Notify) -> Restorer:

@@ -7,17 +7,21 @@ from typing import TYPE_CHECKING
 
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
-from trilith.api.input_data import TableData, passes_wanted
+from trilith.api.input_data import TableData, offsets_of
 from trilith.api.model_keys import Guesses
 from trilith.api.progress_line import progress_line
+from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
 from trilith.tools.inline.choices import InlineChooser
 from trilith.tools.inline.recommendations import InlineRecommender
 from trilith.tools.inline.single_records import SingleRecords
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
+    from trilith.ingest.stream.events import Source
     from trilith.job.job_file import LoadedJob
     from trilith.tools.inline.engine import InlineEngine
 
@@ -33,6 +37,8 @@ class Fitted:
         self.keys, self.job, self.engine = keys, job, engine
         self.label = engine.plan.examples.label.columns[0]
         self._single: SingleRecords | None = None
+        # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
+        self._unfinished: tuple[str, str, int] | None = None
 
     @property
     def single(self) -> SingleRecords:
@@ -54,21 +60,52 @@ class Fitted:
         return self.engine
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
-        """Train on the data, and warn about its problems."""
+        """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
         engine = self.flushed()
+        shard, examples = engine.shards[0], engine.ledger.examples
+        records = shard.trained.records
+        try:
+            with deferred_interrupts() as interrupt:
+                self._train(data, interrupt, is_first=is_first)
+        except BaseException as error:
+            if not is_first and shard.trained.records == records:
+                error.add_note("The model is unchanged.")
+            elif not is_first:
+                error.add_note(
+                    f"The model has already trained on {engine.ledger.examples - examples:,} examples of "
+                    "this call. Repeat the call with the same data to train on the rest."
+                )
+            raise
+        self._unfinished = None
+
+    def _table(self, data: TableData, suffix: str) -> tuple[Source, int]:
+        """Return a table as a source, with the number of passes to reach."""
+        engine, (earlier, its_suffix, its_passes) = self.engine, self._unfinished or ("", "", 0)
+        source = data.source(self.job, engine.plan, its_suffix) if earlier else None
+        if source is None or source.partitions()[0] != earlier:
+            source, its_suffix, its_passes = data.source(self.job, engine.plan, suffix), suffix, 0
+        [name], length = source.partitions(), offsets_of(self.job, data.frame.rows)
+        passes = engine.tables.reopen(name, length, engine.plan.train.passes)
+        self._unfinished = name, its_suffix, its_passes or passes
+        return source, its_passes or passes
+
+    def _train(
+        self, data: TableData | FileData, interrupt: Callable[[], None], *, is_first: bool
+    ) -> None:
+        engine = self.engine
         plan, ledger = engine.plan, engine.ledger
         rows = data.frame.rows if isinstance(data, TableData) else None
         if rows == 0:
             if is_first:
                 raise RecordsError("the data has no rows")
             return
+        is_repeated = self._unfinished is not None
         is_few = not is_first and rows is not None and rows < _FEW_ROWS
         passes, records = plan.train.passes, engine.shards[0].trained.records
         self.guesses.records = None
         if isinstance(data, TableData):
             self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
-            source = data.source(self.job, plan, f"-{records}" if is_few else "")
-            passes = passes_wanted(self.job, source, data.frame.rows, engine.shards[0].positions())
+            source, passes = self._table(data, f"-{records}" if is_few else "")
         else:
             source = data.source(self.job, plan)
         for note in plan.data_notes(source) if is_first and plan.data_notes else ():
@@ -76,7 +113,12 @@ class Fitted:
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
         retimed = ledger.retimed
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
-            engine.train(source, show, passes=passes)
+
+            def between_batches() -> None:
+                interrupt()
+                show()
+
+            engine.train(source, between_batches, passes=passes, checks_first=not is_first)
         for reason, count in ledger.quarantine.reasons.items():
             if new := count - reasons.get(reason, 0):
                 warn(f"{new:,} records were skipped: {reason}")
@@ -85,7 +127,7 @@ class Fitted:
         if new := ledger.late - late:
             how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
             warn(f"{new:,} examples are older than examples that were trained on before{how}")
-        if engine.shards[0].trained.records == records:
+        if engine.shards[0].trained.records == records and not is_repeated:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
                 "max_examples"

@@ -32,14 +32,16 @@ from trilith.job.resolve_examples import event_time_of
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
 from trilith.model.features.rows import InputRows
+from trilith.model.missing import USUAL_MISSING
 from trilith.model.recommender.events import EventWeights
+from trilith.model.slates import slate_keys
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.tools.init.sample import FormatOptions, sample_of
 from trilith.tools.scoring.records import ExampleReader
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import EventChunk, Source
@@ -84,19 +86,21 @@ def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
 def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
     stored = plan.store and CheckpointCatalog(open_location(plan.store.url)).survey().newest
-    passes = passes_wanted(job, plan.source, rows, stored.positions if stored else {})
+    positions, [name] = stored.positions if stored else {}, plan.source.partitions()
+    passes = job.settings.train.passes + passes_done(positions, name, offsets_of(job, rows))
     return replace(plan, train=replace(plan.train, passes=passes))
 
 
-def passes_wanted(job: LoadedJob, source: Source, rows: int, positions: Mapping[str, int]) -> int:
-    """Return the passes that train on a source again. Only the first pass of all counts in the metrics."""
+def offsets_of(job: LoadedJob, rows: int) -> int:
+    """Return the number of stream offsets that a table takes, with the negatives that are drawn for it."""
     draw = job.settings.negatives and job.settings.negatives.draw
-    length = rows * (1 + draw.per_record if draw else 1)
-    return job.settings.train.passes + passes_done(positions, source.partitions()[0], length)
+    return rows * (1 + draw.per_record if draw else 1)
 
 
 class TableData:
-    """A table in memory. It is sorted by time for training."""
+    """A table in memory. For training, it is sorted by time. Without a time, `shuffles` selects a random order."""
+
+    shuffles = False
 
     def __init__(self, data: Any, keys: Keys, folder: Path) -> None:
         self.frame = Frame(data)
@@ -170,8 +174,20 @@ class TableData:
         table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
         if isinstance(time, EventTimeSpec) and self._order is None and self._has(time.column):
             self._order = _time_order(self._whole(time.column), time)
+        elif self.shuffles and self._order is None and job.settings.event_time is None:
+            self._order = self._random_order(job)
         is_sorted = self._order is None or not len(self._order)
         return MemorySource(table if is_sorted else table.take(self._order), names)
+
+    def _random_order(self, job: LoadedJob) -> Any:
+        """Return a seeded permutation of the rows that keeps each slate together."""
+        train = job.settings.train
+        order = np.random.default_rng(train.seed).permutation(self.frame.rows)
+        slate = train.metrics.impression_column
+        if slate is None or not self._has(slate):
+            return order
+        keys = slate_keys(self._whole(slate), [slate], USUAL_MISSING)
+        return np.argsort(order[np.unique(keys, return_inverse=True)[1]], kind="stable")
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.negatives and job.settings.negatives.draw

@@ -5,17 +5,19 @@ from __future__ import annotations
 import html
 import json
 import os
+import threading
 import uuid
 from contextlib import suppress
 from copy import deepcopy
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import numpy as np
 import pyarrow as pa
 import yaml
 
-from trilith.api import saved_model
+from trilith.api import saved_folder, saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
@@ -47,7 +49,7 @@ from trilith.tools.report.outcome import outcome
 from trilith.tools.stored_model import stored_checkpoint
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
@@ -66,10 +68,22 @@ _OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "exampl
 _OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
 # Features are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
+_Method = TypeVar("_Method", bound="Callable[..., Any]")
+
+
+def _locked(method: _Method) -> _Method:
+    """Make a method of Model wait for calls from other threads. Even predictions write to shared buffers."""
+
+    @wraps(method)
+    def locked(self: Model, *arguments: Any, **options: Any) -> Any:
+        with self._lock:
+            return method(self, *arguments, **options)
+
+    return cast("_Method", locked)
 
 
 class Model:
-    """A model that trains and predicts in this process, with the same engine as a job. Not thread-safe.
+    """A model that trains and predicts in this process, with the same engine as a job. Thread-safe.
 
     >>> import trilith
     >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
@@ -106,29 +120,39 @@ class Model:
         self._given, self._folder = keys_of(kind, label, time, features, keys), Path.cwd()
         check_keys(self._given, self._folder)
         self._fitted: Fitted | None = None
+        # The keys of a loaded job that concern its services, as YAML.
+        self._services = ""
+        self._lock = threading.RLock()
 
-    def fit(self, data: Any, y: Any = None) -> Self:
+    @_locked
+    def fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
         """Train a new model in one pass over the data, and return it. `y` holds the labels if `data` does not.
+
+        shuffle: Whether to train on a table in a seeded random order, if the model has no time.
 
         Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
         """
-        opened = self._opened(data, y, self._given)
+        opened = self._opened(data, y, self._given, shuffle)
         fitted = self._new(opened)
         fitted.train(opened, is_first=True)
         self._fitted, self._untrained = fitted, None
         return self
 
-    def partial_fit(self, data: Any, y: Any = None) -> Self:
+    @_locked
+    def partial_fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
         """Train the model further, and return it.
 
         A table that the model has trained on before is trained on again, but does not count in the metrics.
         Of a file, only new records are read, as in a job.
+
+        Unusable data leaves the model unchanged. After an interruption, repeat the call to finish it.
         """
         if self._fitted is None:
-            return self.fit(data, y)
-        self._fitted.train(self._opened(data, y, self._keys), is_first=False)
+            return self.fit(data, y, shuffle=shuffle)
+        self._fitted.train(self._opened(data, y, self._keys, shuffle), is_first=False)
         return self
 
+    @_locked
     def predict(self, data: Any) -> F32:
         """Return one probability or number for each row, in the order of the rows. Extra columns are ignored.
 
@@ -151,6 +175,7 @@ class Model:
             warn(f"{len(rejected):,} rows cannot be predicted and get NaN; row {row}: {reason}")
         return values if values.shape[1] > 1 else values[:, 0]
 
+    @_locked
     def predict_one(self, x: Mapping[str, Any]) -> Any:
         """Return one record's prediction as a float, or a dict by label for a multi-task model.
 
@@ -162,6 +187,7 @@ class Model:
         heads = fitted.engine.plan.examples.label.loss.heads
         return dict(zip(heads, found, strict=True)) if heads else found[0]
 
+    @_locked
     def choose(
         self,
         context: Mapping[str, Any] | None,
@@ -200,6 +226,7 @@ class Model:
         with one_blas_thread():
             return fitted.chooser.choose(shared, each, places, explore, seed)
 
+    @_locked
     def recommend(
         self,
         user: Any = None,
@@ -242,6 +269,7 @@ class Model:
         with one_blas_thread():
             return recommender.recommend(request)
 
+    @_locked
     def similar(
         self,
         items: FeatureValue,
@@ -260,6 +288,7 @@ class Model:
         with one_blas_thread():
             return recommender.recommend(request)
 
+    @_locked
     def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
         """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
 
@@ -272,6 +301,7 @@ class Model:
         self._fitted = self._learned(fitted, record)
 
     @property
+    @_locked
     def metrics(self) -> dict[str, Any]:
         """The progressive metrics, for which each example was predicted before the model trained on it.
 
@@ -281,6 +311,7 @@ class Model:
         return {key: value for key, value in found.items() if key not in _OF_A_RUN}
 
     @property
+    @_locked
     def history(self) -> pa.Table:
         """The progressive metrics by window of time, as an Arrow table.
 
@@ -309,6 +340,7 @@ class Model:
         """
         return deepcopy({key: value for key, value in self._keys.items() if value != {}})
 
+    @_locked
     def embeddings(self, feature: str) -> pa.Table:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._engine("embeddings")
@@ -330,18 +362,28 @@ class Model:
             )
         return table
 
+    @_locked
     def digest(self) -> str:
         """Return a hash of the whole model, which equals that of `trilith train --digest` on the same data."""
         return self._engine("digest").digest()
 
-    def save(self, folder: str | os.PathLike[str]) -> None:
-        """Write the model to a folder, for `trilith.load(folder)` and `trilith serve FOLDER/job.yaml`."""
+    @_locked
+    def save(self, folder: str | os.PathLike[str], *, overwrite: bool = False) -> None:
+        """Write the model to a folder, for `trilith.load(folder)` and `trilith serve FOLDER/job.yaml`.
+
+        It replaces an earlier save, but keeps other files and the job's other keys. If the folder's model has
+        been trained further, that checkpoint is kept as a snapshot, with a DataWarning.
+
+        overwrite: Delete all earlier checkpoints that are not snapshots already, including newer training.
+        """
         engine = self._engine("save")
         if "://" in os.fspath(folder):
             raise SpecError(f"save() writes a local folder; save there, and copy it to {folder}")
         assert self._fitted is not None  # noqa: S101  # it has an engine
-        saved_model.save(engine, self._fitted.job, Path(folder).expanduser(), warn)
+        path = Path(folder).expanduser()
+        saved_folder.save(engine, self._fitted.job, path, self._services, overwrite=overwrite)
 
+    @_locked
     def report(self) -> str:
         """Return the model's report as an HTML page. A notebook shows it in place of the model."""
         engine, found = self._engine("report"), self._outcome("report")
@@ -358,6 +400,7 @@ class Model:
         subtitle = f"{kind_of(self._keys)}, trained on {found['examples']:,} examples"
         return render_page(run_page(run, shown, subtitle=subtitle))
 
+    @_locked
     def __repr__(self) -> str:
         kind, fitted = kind_of(self._keys), self._fitted
         if fitted is None:
@@ -368,6 +411,7 @@ class Model:
         verdict = verdict_on(ledger.metrics).text
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
+    @_locked
     def _repr_html_(self) -> str | None:
         if self._fitted is None or self._fitted.flushed().ledger.metrics.is_empty:
             return None
@@ -375,13 +419,20 @@ class Model:
         page = html.escape(self.report())
         return f'<iframe srcdoc="{page}" style="width:100%;height:920px;border:0"></iframe>'
 
+    @_locked
     def __getstate__(self) -> dict[str, Any]:
         fitted = self._fitted
         model = None if fitted is None else (fitted.keys, saving.copy_of(fitted.flushed()))
-        return {"given": self._given, "folder": self._folder, "model": model}
+        return {
+            "given": self._given,
+            "folder": self._folder,
+            "model": model,
+            "services": self._services,
+        }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self._given, self._folder, self._fitted = state["given"], state["folder"], None
+        self._services, self._lock = state.get("services", ""), threading.RLock()
         if state["model"] is not None:
             keys, copy = state["model"]
             job = job_of(with_tables_as_source(keys), self._folder)
@@ -416,9 +467,11 @@ class Model:
         engine = self._engine(wanted)
         return outcome(engine.plan.name, engine.progress(), engine.ledger.metrics, None)
 
-    def _opened(self, data: Any, y: Any, keys: Keys) -> TableData | FileData:
+    def _opened(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
         self._check_label(y)
         opened = input_data(data, keys, self._folder)
+        if isinstance(opened, TableData):
+            opened.shuffles = shuffle
         if isinstance(y, str):
             raise SpecError(f"y takes the labels themselves; pass label={y!r} to Model instead")
         if y is not None:
@@ -474,22 +527,29 @@ def load(
     *,
     job: str | os.PathLike[str] | None = None,
     checkpoint: int | str | None = None,
+    allow_code: bool = True,
 ) -> Model:
     """Open a saved model or the model of any job. Nothing is written, so the job may be running.
 
     path: The folder of Model.save(), a job file, or the folder or URL of a checkpoint store.
     job: The store's job file, if the store is from a release that did not record the model's settings.
     checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
+    allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
     """
     found = saved_model.find(os.fspath(path), None if job is None else os.fspath(job))
     loaded = job_of(found.keys, found.folder, os.fspath(path))
+    if not allow_code:
+        saved_model.reject_code(loaded)
     which = None if checkpoint is None else str(checkpoint)
     location, manifest = stored_checkpoint(found.store, which, warn)
     plan = resolve(loaded, source=NoSource())
     engine = saving.from_store(plan, location, manifest, SystemClock(), warn)
-    engine.ids.values.update(saved_model.read_ids(found))
+    if "://" not in found.store:
+        engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))
     keys, model = _as_given(found.keys), Model.__new__(Model)
-    model.__setstate__({"given": keys, "folder": found.folder, "model": None})
+    model.__setstate__(
+        {"given": keys, "folder": found.folder, "model": None, "services": found.services}
+    )
     model._fitted = Fitted(keys, loaded, engine, keys)  # noqa: SLF001
     return model
 

@@ -132,6 +132,8 @@ class DelayedReader(StreamReader):
             ends = [end for end in ends if end <= at.get(name, 0) or label in at]
             # Without a record of this partition, its earlier records were trained on without waiting.
             has_labels = at.get(label, 0) not in (0, at.get(name, 0))
+            # Without a folder, an interrupted call may have ended before its first label.
+            has_labels |= self._folder is None and not at.get(label)
             self._ends[name] = ends or [0 if has_labels else at.get(name, 0)]
             if self._folder is not None:
                 self._folder.set_ends(name, self._ends[name])

@@ -1,0 +1,44 @@
+"""Delay Ctrl-C and similar signals until a point at which an exception is safe."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+# The signals whose handlers commonly raise: for Ctrl-C, a shutdown or a timeout.
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM)
+
+
+@contextmanager
+def deferred_interrupts() -> Iterator[Callable[[], None]]:
+    """Run signal handlers only in the yielded function and after the block. A second Ctrl-C is not delayed."""
+    handlers: dict[int, Any] = {}
+    pending: dict[int, Any] = {}
+
+    def deliver() -> None:
+        while pending:
+            number, frame = pending.popitem()
+            handlers[number](number, frame)
+
+    def defer(number: int, frame: Any) -> None:
+        if number == signal.SIGINT and number in pending:
+            deliver()
+        else:
+            pending[number] = frame
+
+    try:
+        for number in _SIGNALS if threading.current_thread() is threading.main_thread() else ():
+            if callable(handler := signal.getsignal(number)):
+                handlers[number] = handler
+                signal.signal(number, defer)
+        yield deliver
+    finally:
+        for replaced, handler in handlers.items():
+            if signal.getsignal(replaced) is defer:
+                signal.signal(replaced, handler)
+        deliver()

@@ -1,0 +1,87 @@
+"""The stream offsets of the tables that a model has trained on.
+
+Each table is a partition, and a training call scans all partitions. So between calls, the shards hold only the
+sum of these offsets for each pass. Their digest and their random draws depend on nothing else.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ingest.sources.memory import TABLE_PREFIX
+from trilith.ingest.sources.passes import name_in_pass, name_in_source, pass_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.ps.shard import Shard
+    from trilith.ps.stream import Positions
+
+SUM = "earlier-tables"
+# An older table is not recognized if it comes again.
+_MOST_TABLES = 10_000
+# After this many calls with one table, further calls reuse the last pass numbers. The offsets that
+# these had are added to a pass that never runs.
+_MOST_CALLS, _UNUSED_PASS = 16, 10**9
+
+
+class PastTables:
+    """Moves the offsets of tables out of the shards and back."""
+
+    def __init__(self, shards: Sequence[Shard]) -> None:
+        self._shards = shards
+        # Each table's offsets by pass, from the least recently used table on.
+        self._offsets: OrderedDict[str, dict[int, int]] = OrderedDict()
+
+    def close(self) -> list[str]:
+        """Take the offsets of all tables out of the shards, and return their partition names."""
+        first, *others = (one.positions() for one in self._shards)
+        if any(one != first for one in others):
+            return []  # a batch has reached only some shards, and must be resumed
+        names, positions = [name for name in first if name.startswith(TABLE_PREFIX)], Counter(first)
+        for name in names:
+            self._offsets.setdefault(name_in_source(name), {})[pass_of(name)] = first[name]
+            positions[name_in_pass(SUM, pass_of(name))] += positions.pop(name)
+        while len(self._offsets) > _MOST_TABLES:
+            self._offsets.popitem(last=False)
+        for shard in self._shards if names else ():
+            _move_to(shard, positions)
+        return names
+
+    def reopen(self, table: str, length: int, passes: int) -> int:
+        """Give the shards a table's offsets, and return the number of passes to reach.
+
+        length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
+        """
+        offsets, done = self._offsets.pop(table, {}), 0
+        each = [_with_tables(one.positions(), {table: offsets}) for one in self._shards]
+        while all(one[name_in_pass(table, done)] >= length for one in each):
+            done += 1
+        calls = min(done // passes, _MOST_CALLS)
+        for shard, positions in zip(self._shards, each, strict=True):
+            for number in range(calls * passes, done + 1) if calls < done // passes else ():
+                reused = positions.pop(name_in_pass(table, number), 0)
+                positions[name_in_pass(SUM, _UNUSED_PASS)] += reused
+            _move_to(shard, positions)
+        return (calls + 1) * passes
+
+    def positions_of(self, shard: Shard) -> Positions:
+        """Return a shard's offsets with those of all remembered tables, for a checkpoint."""
+        return dict(_with_tables(shard.positions(), self._offsets))
+
+
+def _with_tables(positions: Positions, tables: Mapping[str, Mapping[int, int]]) -> Counter[str]:
+    found = Counter(positions)
+    for table, offsets in tables.items():
+        for number, offset in offsets.items():
+            found[name_in_pass(table, number)] = offset
+            found[total := name_in_pass(SUM, number)] -= offset
+            if not found[total]:
+                del found[total]
+    return found
+
+
+def _move_to(shard: Shard, positions: Positions) -> None:
+    shard.adopt(replace(shard.current_header(), positions=positions, owners={}))

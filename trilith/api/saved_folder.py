@@ -1,0 +1,183 @@
+"""The folder that Model.save() writes. It replaces and deletes only its own files (ADR 0115).
+
+job.yaml     a job that resumes the model
+store/       its checkpoint store
+data/        its source: a folder for more Parquet files, with an empty one that has the columns
+ids/         the original values of each feature's IDs
+saved.json   the name and hash of each file that save() wrote outside the store
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote, unquote
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import xxhash
+
+from trilith.api.errors import warn
+from trilith.api.saved_job import HEADER, MARK, job_text
+from trilith.base.errors import SpecError, StoreError
+from trilith.base.interrupts import deferred_interrupts
+from trilith.job.definition import DATA_FOLDER, code_of, definition_of
+from trilith.job.plan import source_columns
+from trilith.ps.store.definition import Definition, read_definition
+from trilith.ps.store.opening import open_location
+from trilith.tools.inline.saving import to_store
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.api.model_keys import Keys
+    from trilith.job.job_file import LoadedJob
+    from trilith.tools.inline.engine import InlineEngine
+
+JOB, STORE, IDS = "job.yaml", "store", "ids"
+_RECORD, _EMPTY = "saved.json", f"{DATA_FOLDER}/empty.parquet"
+
+
+def save(
+    engine: InlineEngine, job: LoadedJob, folder: Path, services: str, *, overwrite: bool
+) -> None:
+    """Write a model to a folder. Raises SpecError, StoreError or OSError, and then the earlier save still opens.
+
+    services: The job's other keys as YAML, for a folder that has no job file yet.
+    """
+    file = folder / JOB
+    earlier = file.read_text("utf-8-sig", "replace") if file.is_file() else ""
+    for name in (JOB, STORE, _RECORD) if MARK not in earlier else ():
+        if (folder / name).exists():
+            raise _foreign(folder / name)
+    text = job_text(_keys(engine, job), services if earlier in ("", HEADER) else earlier)
+    folder.mkdir(parents=True, exist_ok=True)
+    with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
+        stage, own = Path(temporary), _own_files(folder)
+        _write_files(engine, job, stage, folder)
+        new = _hashes(stage, (str(one.relative_to(stage)) for one in stage.rglob("*")))
+        for name, found in _hashes(folder, new.keys() - own.keys()).items():
+            if found != new.pop(name):
+                raise _foreign(folder / name)
+        if not earlier:
+            file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
+        if text != earlier or JOB in own:
+            (stage / JOB).write_text(text, encoding="utf-8")
+            if earlier:
+                shutil.copymode(file, stage / JOB)
+            new |= _hashes(stage, [JOB])
+        _record(folder, stage, [*own.items(), *new.items()])
+        definition = Definition(json.dumps(definition_of(job)), str(folder.absolute()))
+        with to_store(engine, str(folder / STORE), definition, warn, overwrite=overwrite) as kept:
+            is_edited = earlier not in ("", HEADER) and JOB not in own
+            if text != earlier and (kept or is_edited):
+                file = Path(shutil.copy(file, folder / f"job-{_hashes(folder, [JOB])[JOB]}.yaml"))
+            for name in new:
+                (folder / name).parent.mkdir(parents=True, exist_ok=True)
+                (stage / name).replace(folder / name)
+            # Modules stay, because an earlier checkpoint may need them.
+            for name in [one for one in own if one not in new and one.startswith(f"{IDS}/")]:
+                (folder / name).unlink()
+                del own[name]
+            (folder / IDS).mkdir(exist_ok=True)
+            _record(folder, stage, (own | new).items())
+    if kept:
+        warn(
+            f"{folder} had newer training that this model lacks, which is kept as a snapshot; open it with "
+            f"trilith.load({str(file)!r}, checkpoint={kept!r}). To keep none, pass overwrite=True"
+        )
+    elif file.name != JOB:
+        warn(f"{folder / JOB} now has this model's settings; its previous version is in {file}")
+
+
+def read_ids(folder: Path) -> dict[str, Any]:
+    """Return the original IDs that were saved in a folder, by feature."""
+    files = (folder / name for name in _own_files(folder) if name.startswith(f"{IDS}/"))
+    return {unquote(one.stem): pq.read_table(one).column(0).combine_chunks() for one in files}
+
+
+def _own_files(folder: Path) -> dict[str, str]:
+    """Return the hashes of the files that save() wrote and nobody has changed, by relative path."""
+    with suppress(OSError, ValueError, TypeError):
+        listed = json.loads((folder / _RECORD).read_text())
+        found = _hashes(folder, (name for name, _ in listed if ".." not in Path(name).parts))
+        return {name: one for name, one in found.items() if [name, one] in listed}
+    # Release cf08d55 kept no record, so its files follow from the stored definition.
+    with suppress(StoreError, SpecError):
+        if (folder / STORE).is_dir():
+            keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
+            files = _hashes(folder, (_ids_file(one["name"]) for one in keys["features"]))
+            names = [one for one in files if pq.read_schema(folder / one).names == ["id"]]
+            names += [str(one) for name in code_of(keys) for one in _module_files(name, folder)]
+            return _hashes(folder, [*names, _EMPTY])
+    return {}
+
+
+def _hashes(folder: Path, names: Iterable[str]) -> dict[str, str]:
+    present = (name for name in names if (folder / name).is_file())
+    return {name: xxhash.xxh3_64_hexdigest((folder / name).read_bytes()) for name in present}
+
+
+def _record(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
+    (stage / _RECORD).write_text(json.dumps(sorted(files)))
+    (stage / _RECORD).replace(folder / _RECORD)
+
+
+def _foreign(path: Path) -> SpecError:
+    return SpecError(f"save() did not write {path}, and would replace it; choose another folder")
+
+
+def _keys(engine: InlineEngine, job: LoadedJob) -> Keys:
+    keys, root = definition_of(job), job.document.root
+    keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
+    keys["features"] = [_with_absolute_encoder(one, job.code_folder) for one in keys["features"]]
+    keys["train"] = {**keys.get("train", {}), "shards": len(engine.shards)}
+    if keys["train"] == {"shards": 1}:
+        del keys["train"]
+    return {**keys, "store": {"url": STORE}}
+
+
+def _write_files(engine: InlineEngine, job: LoadedJob, stage: Path, folder: Path) -> None:
+    """Write the empty source, the IDs and the model's Python modules to `stage`, on their way to `folder`."""
+
+    def staged(name: str | Path) -> Path:
+        (stage / name).parent.mkdir(parents=True, exist_ok=True)
+        return stage / name
+
+    draw = job.settings.negatives and job.settings.negatives.draw
+    columns = source_columns(engine.plan.examples, engine.plan.train)
+    empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
+    pq.write_table(pa.table(empty), staged(_EMPTY))
+    engine.ids.settle()
+    for name, values in engine.ids.values.items():
+        pq.write_table(pa.table({"id": values}), staged(_ids_file(name)))
+    for name in code_of(job.document.root):
+        if name.startswith("__main__:"):
+            warn(
+                f"{name} is defined in the main script or notebook, so other programs cannot load the "
+                "saved model; move it to a module"
+            )
+        for one in _module_files(name, job.code_folder):
+            if (job.code_folder / one.parts[0]).resolve() not in folder.resolve().parents:
+                shutil.copy(job.code_folder / one, staged(one))
+
+
+def _ids_file(feature: str) -> str:
+    return f"{IDS}/{quote(feature, safe=' ')}.parquet"
+
+
+def _module_files(name: str, folder: Path) -> list[Path]:
+    """Return the relative paths of the module or package that defines MODULE:NAME, if it is in `folder`."""
+    top = name.partition(":")[0].partition(".")[0]
+    is_package = (folder / top / "__init__.py").is_file()
+    files = (folder / top).rglob("*") if is_package else [folder / f"{top}.py"]
+    return [one.relative_to(folder) for one in files if one.is_file() and one.suffix != ".pyc"]
+
+
+def _with_absolute_encoder(entry: Keys, folder: Path) -> Keys:
+    is_local = "encoder" in entry and (folder / entry["encoder"]).exists()
+    return {**entry, "encoder": str(folder / entry["encoder"])} if is_local else entry

@@ -1,0 +1,102 @@
+"""The job file of a saved model: the model's own keys, and the keys that its user has added.
+
+The user's values stay YAML nodes, so that ${NAME} is never replaced by its value, which may be a secret.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import yaml
+
+from trilith.base.errors import SpecError
+from trilith.job.definition import DATA_FOLDER, without_definition
+from trilith.job.document import without_variables
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from trilith.api.model_keys import Keys
+
+MARK = "# Written by Model.save()"
+HEADER = f"""\
+{MARK}, which updates the model's settings and keeps the other keys.
+#   trilith serve job.yaml    serves the model
+#   trilith train job.yaml    trains it further on Parquet files that you add to data/
+"""
+# The sections that follow a loaded model to another folder. Two jobs cannot share a feedback loop.
+_SERVICES = ("serve", "guard", "cluster", "admin", "status_page", "tracing", "store", "train")
+_PATH_KEYS = ("file", "cert", "key", "client_ca")
+
+
+class _Dumper(yaml.SafeDumper):
+    """Writes strings so that a job file reads them literally, even 1e3 or a column called ${NAME}."""
+
+    def represent_data(self, data: Any) -> yaml.Node:
+        if isinstance(data, yaml.Node):
+            return data
+        if isinstance(data, dict) and any(isinstance(one, yaml.Node) for one in data.values()):
+            # Within braces, ${NAME} would need quotes, which would make it a string.
+            return self.represent_mapping("tag:yaml.org,2002:map", data, flow_style=False)
+        if not isinstance(data, str):
+            return super().represent_data(data)
+        style = None if data[:1].isalpha() else "'"
+        return self.represent_scalar("tag:yaml.org,2002:str", without_variables(data), style)
+
+
+def job_text(keys: Keys, earlier: str) -> str:
+    """Return a job file with these keys and the other keys of an earlier file. Raises SpecError."""
+    old = _sections(earlier)
+    others, merged = without_definition(old), dict(keys)
+    if "source" in old or "join" in old:
+        source = merged.pop("source")
+        if own := {key: source[key] for key in source if key not in ("format", "path")}:
+            merged["source"] = own
+    for name, value in others.items():
+        is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
+        merged[name] = value | merged[name] if is_shared else value
+    text = HEADER + _dumped(merged)
+    first, second = (yaml.load(one, yaml.BaseLoader) for one in (earlier, text))  # noqa: S506  # only strings
+    return earlier if first == second and earlier.startswith(MARK) else text
+
+
+def services_of(file: Path) -> str:
+    """Return the sections of a job file that job_text() should keep for its model in any folder."""
+    old = _sections(file.read_text(encoding="utf-8"))
+    kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}
+    for name, key in (("serve", "impressions"), ("store", "url")):
+        kept.get(name, {}).pop(key, None)
+    source = old.get("source")
+    if isinstance(source, dict) and "path" in source and source["path"].value == DATA_FOLDER:
+        kept["source"] = {key: source[key] for key in ("follow",) if key in source}
+        kept["source"] |= {"format": "parquet", "path": DATA_FOLDER}
+    for node in (one for section in kept.values() for one in section.values()):
+        _make_absolute(node, file.resolve().parent)
+    return _dumped(kept)
+
+
+def _sections(text: str) -> Keys:
+    """Return the first two levels of a job file as dicts."""
+
+    def opened(node: Any) -> Any:
+        is_mapping = isinstance(node, yaml.MappingNode)
+        return {key.value: one for key, one in node.value} if is_mapping else node
+
+    try:
+        root = opened(yaml.compose(text, yaml.SafeLoader)) or {}
+        return {name: opened(one) for name, one in root.items()}
+    except (yaml.YAMLError, AttributeError, TypeError) as error:
+        raise SpecError(
+            "the folder's job.yaml is not valid YAML; correct it, or choose another folder"
+        ) from error
+
+
+def _make_absolute(node: Any, folder: Path) -> None:
+    for one in node.value if isinstance(node, yaml.SequenceNode) else [node]:
+        for key, path in one.value if isinstance(one, yaml.MappingNode) else ():
+            if key.value in _PATH_KEYS and path.tag.endswith("str") and path.value[:1] not in "$~":
+                path.value = str(folder / path.value)
+
+
+def _dumped(keys: Keys) -> str:
+    return yaml.dump(keys, Dumper=_Dumper, sort_keys=False, default_flow_style=None, width=100)
