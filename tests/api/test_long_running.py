@@ -125,3 +125,13 @@ def test_a_table_sorted_by_label_trains_like_any_other(keys):
         assert model.metrics["auc"] == pytest.approx(expected, abs=0.02)
         assert model.predict(test).mean() == pytest.approx(rate, abs=0.05)
     assert model_of(time=None, **keys).fit(by_label, shuffle=False).predict(test).mean() > 0.8
+
+
+def test_reshuffled_epochs_count_once_in_the_metrics():
+    table, random = clicks(1_000), np.random.default_rng(0)
+    model = model_of(time=None, features=[*IDS, "price"]).fit(table)
+    auc = model.metrics["auc"]
+    model.partial_fit(table.take(random.permutation(1_000)))
+    assert (model.metrics["examples"], model.metrics["auc"]) == (2_000, auc)
+    model.partial_fit(table, random.permutation(table["click"].to_numpy()))
+    assert model.metrics["auc"] < auc - 0.05

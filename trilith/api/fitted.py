@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from copy import deepcopy
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
-from trilith.api.input_data import TableData, offsets_of
-from trilith.api.model_keys import Guesses
+from trilith.api.inferred_features import Guesses
+from trilith.api.input_data import FEW_ROWS, TableData, offsets_of
+from trilith.api.model_keys import job_of, with_tables_as_source
 from trilith.api.progress_line import progress_line
+from trilith.base.clock import SystemClock
+from trilith.base.errors import TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
+from trilith.tools.inline import saving
 from trilith.tools.inline.choices import InlineChooser
 from trilith.tools.inline.recommendations import InlineRecommender
 from trilith.tools.inline.single_records import SingleRecords
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
@@ -25,20 +32,35 @@ if TYPE_CHECKING:
     from trilith.job.job_file import LoadedJob
     from trilith.tools.inline.engine import InlineEngine
 
-# Tables with fewer rows may be equal by chance.
-_FEW_ROWS = 32
+# Features are inferred again within the first single records. Each revision retrains on them.
+_FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 
 
 class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
 
     def __init__(self, keys: Keys, job: LoadedJob, engine: InlineEngine, given: Keys) -> None:
-        self.guesses = Guesses(given, keys)
+        self._given, self.guesses = given, Guesses(given, keys)
+        # All records that the model has trained on, or None if its features are final.
+        self._first_records: list[Keys] | None = None
         self.keys, self.job, self.engine = keys, job, engine
         self.label = engine.plan.examples.label.columns[0]
         self._single: SingleRecords | None = None
         # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
         self._unfinished: tuple[str, str, int] | None = None
+
+    @classmethod
+    def new(cls, opened: TableData | FileData, given: Keys, folder: Path) -> Fitted:
+        """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
+        keys = opened.keys_with_kinds()
+        # A job's warm start needs a store, but this one is never opened.
+        store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
+        plan = opened.plan(job_of(with_tables_as_source(keys) | store, folder))
+        keys = {key: value for key, value in keys.items() if key != "init_from"}
+        job = job_of(with_tables_as_source(keys), folder)
+        fitted = cls(keys, job, saving.new_engine(plan, SystemClock(), warn), given)
+        fitted._first_records = []
+        return fitted
 
     @property
     def single(self) -> SingleRecords:
@@ -58,6 +80,40 @@ class Fitted:
         if self._single is not None:
             self._single.flush()
         return self.engine
+
+    def after(self, record: Keys) -> Fitted:
+        """Train on a record. Return this model, or a retrained one if its first records show other features."""
+        fitted, records, guesses = self, self._first_records, self.guesses
+        contradicted = guesses.contradicted(record)
+        is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
+        if records and (contradicted or is_last) and guesses.revisions < _MOST_REVISIONS:
+            guesses.revisions += 1
+            with suppress(TrilithError):  # the features then stay, and report() warns
+                fitted = self._revised(records, record)
+                fitted.guesses.ids -= contradicted & guesses.ids
+                contradicted = set()
+        if contradicted:
+            guesses.report(contradicted)
+        fitted.single.learn(record)
+        if records is not None:
+            records.append(deepcopy(record))
+            fitted._first_records = None if is_last else records  # noqa: SLF001
+        return fitted
+
+    def _revised(self, trained: list[Keys], record: Keys) -> Fitted:
+        """Return a model that has trained on `trained`, with features that also suit the next record."""
+        fitted, folder = self, self.job.document.folder
+        data = TableData([*trained, record], self._given, folder)
+        if data.keys_with_kinds()["features"] != self.keys["features"]:
+            fitted = Fitted.new(data, self._given, folder)
+            fitted.guesses.revisions, fitted.engine.stored = (
+                self.guesses.revisions,
+                self.engine.stored,
+            )
+            for one in trained:
+                fitted.single.learn(one)
+        fitted.guesses.names |= {*data.frame.names}
+        return fitted
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
@@ -100,9 +156,9 @@ class Fitted:
                 raise RecordsError("the data has no rows")
             return
         is_repeated = self._unfinished is not None
-        is_few = not is_first and rows is not None and rows < _FEW_ROWS
+        is_few = not is_first and rows is not None and rows < FEW_ROWS
         passes, records = plan.train.passes, engine.shards[0].trained.records
-        self.guesses.records = None
+        self._first_records = None
         if isinstance(data, TableData):
             self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
             source, passes = self._table(data, f"-{records}" if is_few else "")

@@ -12,13 +12,15 @@ import pyarrow as pa
 
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.model_keys import job_of, with_kinds, with_tables_as_source
+from trilith.api.inferred_features import with_kinds
+from trilith.api.model_keys import job_of, with_tables_as_source
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.drawn_negatives import with_negatives
-from trilith.ingest.sources.memory import MemorySource
+from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
 from trilith.ingest.sources.passes import passes_done
 from trilith.ingest.sources.stored_columns import locate
+from trilith.ingest.stream.hashing import mixed
 from trilith.job.data_notes.ids import rounded_ids
 from trilith.job.definition import definition_of
 from trilith.job.document import ErrorLocations, url_or_path
@@ -29,12 +31,15 @@ from trilith.job.plan import source_columns
 from trilith.job.planner import resolve
 from trilith.job.problems import did_you_mean
 from trilith.job.resolve_examples import event_time_of
+from trilith.model.arrow import plain
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
 from trilith.model.features.rows import InputRows
+from trilith.model.fids import column_fids
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.recommender.events import EventWeights
 from trilith.model.slates import slate_keys
+from trilith.model.values import identifiers
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.tools.init.sample import FormatOptions, sample_of
@@ -54,6 +59,8 @@ _SLICES, _SLICE_ROWS = 20, 1_000
 # Metrics windows with their seconds. The first that needs at most _MOST_WINDOWS for the data is used.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
 _MOST_WINDOWS = 500
+# Tables with fewer rows may be equal by chance.
+FEW_ROWS = 32
 
 
 def input_data(data: Any, keys: Keys, folder: Path) -> TableData | FileData:
@@ -130,6 +137,8 @@ class TableData:
         source = self._source(job, [*names, *plan.examples.optional_columns])
         for note in rounded_ids(plan.examples.features, source.table):
             warn(note)
+        if self.shuffles and job.settings.event_time is None:
+            source.name = _name_in_any_order(source.table) or source.name
         source.name += suffix
         return self._with_negatives(job, source)
 
@@ -187,7 +196,7 @@ class TableData:
         if slate is None or not self._has(slate):
             return order
         keys = slate_keys(self._whole(slate), [slate], USUAL_MISSING)
-        return np.argsort(order[np.unique(keys, return_inverse=True)[1]], kind="stable")
+        return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.negatives and job.settings.negatives.draw
@@ -297,6 +306,21 @@ def _optional(examples: ExampleSpec) -> set[str]:
     """Return the columns of attributes, which the model looks up if a record lacks them."""
     each = examples.features.features
     return {name for one in each if getattr(one, "attribute_of", None) for name in one.columns}
+
+
+def _name_in_any_order(table: pa.Table) -> str | None:
+    """Return a partition name that a reshuffled table shares, or None for lists or very few distinct rows."""
+    hashes = np.zeros(table.num_rows, np.uint64)
+    for column in map(plain, one_batch(table).columns):
+        if pa.types.is_nested(column.type):
+            return None
+        if pa.types.is_floating(column.type):
+            own = np.asarray(column, np.float64).view(np.uint64)
+        else:
+            own = column_fids(np.uint64(0), identifiers(column)[0], USUAL_MISSING)
+        hashes = mixed(mixed(hashes, 0), own)
+    is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
+    return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
 
 
 def _time_order(column: pa.RecordBatch, time: EventTimeSpec) -> Any:

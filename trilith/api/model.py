@@ -7,7 +7,6 @@ import json
 import os
 import threading
 import uuid
-from contextlib import suppress
 from copy import deepcopy
 from functools import wraps
 from pathlib import Path
@@ -33,7 +32,7 @@ from trilith.api.model_keys import (
 )
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError, TrilithError
+from trilith.base.errors import SpecError
 from trilith.cluster.verdict import verdict_on
 from trilith.ingest.errors import RecordsError
 from trilith.job.intercept import INTERCEPT
@@ -66,8 +65,6 @@ if TYPE_CHECKING:
 _OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})
 # The metrics of parallel training, which the report of a Model leaves out.
 _OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
-# Features are inferred again within the first single records. Each revision retrains on them.
-_FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
 
 
@@ -133,7 +130,7 @@ class Model:
         Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
         """
         opened = self._opened(data, y, self._given, shuffle)
-        fitted = self._new(opened)
+        fitted = Fitted.new(opened, self._given, self._folder)
         fitted.train(opened, is_first=True)
         self._fitted, self._untrained = fitted, None
         return self
@@ -182,7 +179,7 @@ class Model:
         A missing key is a missing value. Raises RecordsError if a value is invalid.
         """
         self._check_predicts()
-        fitted = self._fitted or self._first_record(x)
+        fitted = self._fitted or self._new_for([_record(x)])
         found = fitted.single.predict(_record(x))
         heads = fitted.engine.plan.examples.label.loss.heads
         return dict(zip(heads, found, strict=True)) if heads else found[0]
@@ -295,10 +292,10 @@ class Model:
         Raises RecordsError if a value is invalid, and then leaves the model unchanged.
         """
         self._check_label(y)
-        fitted, record = self._fitted or self._first_record(x), _record(x)
+        fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
         if y is not None:
             record.update(y if isinstance(y, dict) else {fitted.label: y})
-        self._fitted = self._learned(fitted, record)
+        self._fitted = fitted.after(record)
 
     @property
     @_locked
@@ -480,46 +477,16 @@ class Model:
             opened.frame.add(keys["label"]["column"], y)
         return opened
 
-    def _new(self, opened: TableData | FileData) -> Fitted:
-        keys = opened.keys_with_kinds()
-        # A job's warm start needs a store, but this one is never opened.
-        store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
-        plan = opened.plan(job_of(with_tables_as_source(keys) | store, self._folder))
-        keys = {key: value for key, value in keys.items() if key != "init_from"}
-        job = job_of(with_tables_as_source(keys), self._folder)
-        return Fitted(keys, job, saving.new_engine(plan, SystemClock(), warn), self._given)
-
-    def _learned(self, fitted: Fitted, x: dict[str, Any]) -> Fitted:
-        """Train on a record. Return `fitted`, or a retrained model if its first records show other features."""
-        guesses, odd = fitted.guesses, fitted.guesses.contradicted(x)
-        records = [] if self._fitted is None else guesses.records
-        is_last = len(records or ()) + 1 == _FIRST_RECORDS
-        if records and (odd or is_last) and guesses.revisions < _MOST_REVISIONS:
-            guesses.revisions += 1
-            with suppress(TrilithError):  # the features then stay, and report() warns
-                data = TableData([*records, x], self._given, self._folder)
-                if data.keys_with_kinds()["features"] != fitted.keys["features"]:
-                    new = self._new(data)
-                    for one in records:
-                        new.single.learn(one)
-                    fitted, new.guesses.revisions = new, guesses.revisions
-                fitted.guesses.names |= {*data.frame.names}
-                fitted.guesses.ids, odd = fitted.guesses.ids - (odd & guesses.ids), set()
-        guesses.report(odd)
-        fitted.single.learn(x)
-        fitted.guesses.records = None if records is None or is_last else [*records, deepcopy(x)]
-        return fitted
-
     def _untrained_for(self, records: list[dict[str, Any]]) -> Fitted:
         """Return a cached untrained model. Its feature kinds do not bind the first training."""
         types = {name: type(value) for one in records for name, value in one.items()}
         if self._untrained is None or self._untrained[0] != types:
-            self._untrained = types, self._new(TableData(records, self._given, self._folder))
+            self._untrained = types, self._new_for(records)
         return self._untrained[1]
 
-    def _first_record(self, x: Mapping[str, Any]) -> Fitted:
-        """Return an untrained model whose feature kinds come from one record."""
-        return self._new(TableData([_record(x)], self._given, self._folder))
+    def _new_for(self, records: list[dict[str, Any]]) -> Fitted:
+        """Return an untrained model whose feature kinds come from these records."""
+        return Fitted.new(TableData(records, self._given, self._folder), self._given, self._folder)
 
 
 def load(

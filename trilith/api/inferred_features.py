@@ -1,0 +1,165 @@
+"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (ADR 0108)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.api.errors import warn
+from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
+from trilith.base.errors import SpecError
+from trilith.job.intercept import intercept_for
+from trilith.job.job_file import without_ranges
+from trilith.model.arrow import is_list
+from trilith.model.numbers import numbers_of
+from trilith.tools.init.columns import Profile
+from trilith.tools.init.event_time import times_in
+from trilith.tools.init.features import UNSURE, infer_feature, other_role, typed_kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from trilith.api.model_keys import Keys
+
+    # Returns some values of a column, or None if the data has no such column.
+    ColumnOf = Callable[[str], Any]
+
+_FLOATS = (float, np.floating)
+
+
+def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_texts: bool) -> Keys:
+    """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
+
+    names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
+    """
+    explode = keys.get("explode") or {}
+    lists = explode.get("columns") or {}
+    lists = lists if isinstance(lists, dict) else dict(zip(lists, lists, strict=True))
+    entries = keys.get("features")
+    are_listed = entries is not None
+    if entries is None:
+        used = {*_used_columns(keys), *lists.values()} - {*lists}
+        entries = [{"name": name} for name in dict.fromkeys([*names, *lists]) if name not in used]
+    if is_recommender(keys) and keys["event_time"] == IN_ORDER:
+        for name in names:
+            if (column := column_of(name)) is not None and pt.is_timestamp(column.type):
+                warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
+    labels = column_of((keys.get("labels") or [keys.get("label") or {}])[0].get("column", ""))
+    target = None if labels is None or lists else numbers_of(labels).values
+    others: list[Keys] = [{**one, "name": None, "column": None} for one in entries if len(one) > 1]
+    named = {*_strings_in([others, keys | dict.fromkeys(["features", "train", "source"])])}
+    found, notes = [], dict[str, list[str]]()
+    for entry in entries:
+        name = entry.get("column") or entry.get("name")
+        if "kind" not in entry and name in (keys.get("computed") or ()):
+            raise SpecError(
+                f"{name} is computed, so its kind is unknown; give it, as in features={{{name!r}: 'numeric'}}"
+            )
+        column = column_of(lists.get(name, name)) if "kind" not in entry else None
+        if column is not None and name in lists and is_list(column.type):
+            column = column.flatten()
+        # Other settings, such as a cross or a ttl, may rely on the kind of the column's type.
+        is_used = bool(keys.get("init_from")) or name in named
+        guess: Keys = {"kind": "categorical"}
+        if column is not None:
+            if not are_listed and (why := _why_unused(name, column, is_used or len(entries) == 1)):
+                warn(f"{name} is not used, unless `features` lists it: {why}")
+                continue
+            is_fixed = is_used or bool(entry.keys() - {"name", "column"})
+            guess, note = _kind(name, column, target, are_texts, is_fixed)
+            notes.setdefault(note, []).append(name)
+        if keys.get("bandit") and name == "position" and column is not None:
+            guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
+        found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
+        if "column" not in entry and name in names and without_ranges(name) != name:
+            found[-1] |= {"name": without_ranges(name), "column": name}
+    for note in filter(None, notes):
+        warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
+    if not found:
+        raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
+    if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
+        found.append(intercept)
+    return {**keys, "features": found}
+
+
+class Guesses:
+    """Checks inferred features against later data. `given` and `keys` are the keys before and after inference."""
+
+    def __init__(self, given: Keys, keys: Keys) -> None:
+        kinds = {one["name"]: one["kind"] for one in keys["features"]}
+        stated = {one["name"] for one in given.get("features", ()) if "kind" in one}
+        self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
+        self._takes_all, self._used = "features" not in given, {*_used_columns(keys), *kinds}
+        # The columns that the inference has seen, and how often it was repeated.
+        self.names: set[str] = set()
+        self.revisions = 0
+
+    def contradicted(self, record: Keys) -> set[str]:
+        """Return the columns that are new, or that have a fraction but were taken for IDs."""
+        self.names = self.names or {*record, *self._used}
+        found = {n for n in self.ids if isinstance(x := record.get(n), _FLOATS) and x % 1 > 0}
+        return found | (record.keys() - self.names) if self._takes_all else found
+
+    def report(self, names: set[str]) -> None:
+        """Warn about contradicted columns, once for each feature and once for all new columns."""
+        for name in sorted(names & self.ids):
+            warn(f"{name} has fractions, but was inferred as categorical; set it in `features`")
+        if new := names - self.ids:
+            self._takes_all = False
+            warn(f"new columns are ignored, such as {min(new)!r}; list all features in `features`")
+        self.ids -= names
+
+
+def _strings_in(setting: Any) -> Iterator[str]:
+    """Yield the string values of a nested setting."""
+    if isinstance(setting, str):
+        yield setting
+    elif isinstance(setting, dict | list):
+        for one in setting.values() if isinstance(setting, dict) else setting:
+            yield from _strings_in(one)
+
+
+def _why_unused(name: str, column: Any, is_needed: bool) -> str | None:
+    is_time = pt.is_timestamp(column.type)
+    if not (is_time or is_needed) and typed_kind(column) == ({"kind": "categorical"}, False):
+        head = Profile(name, column.drop_null()[:1_000])
+        # Large IDs look like times too. A single number counts as one only under a name such as `ts`.
+        times = times_in(Profile(name, pa.array(head.values[:1], pa.string()))) and times_in(head)
+        is_time = bool(times and not head.is_id and (times.is_calendar or head.numbers is None))
+    if is_time:
+        return f"it holds times; if they are the event times, pass time={name!r}"
+    return None if is_needed else other_role(name)
+
+
+def _kind(name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool) -> tuple[Keys, str]:
+    """Return the kind that `trilith init` infers, or in doubt that of the column's type, and a warning or ""."""
+    typed, is_decided = typed_kind(column)
+    if is_decided or ((profile := Profile(name, column)).is_id and typed["kind"] != "numeric"):
+        return typed, ""
+    feature = infer_feature(profile, target)
+    guess = {key: one for key, one in feature.entry.items() if key in ("kind", "size", "separator")}
+    if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
+        numbers = numbers_of(column)
+        if not are_texts or not np.isfinite(numbers.values[~numbers.missing]).all():
+            is_fixed = True
+        elif (numbers.values % 1 > 0).any():
+            return guess, ""
+    if feature.reason.endswith(UNSURE) or (is_fixed and guess != typed):
+        other = guess["kind"] if guess != typed else "categorical"
+        is_flag = len(profile.values) <= 2 and other != "numeric"
+        return typed, "" if is_flag else f"treated as {typed['kind']}, but may be {other}"
+    return guess, "" if guess == typed else f"inferred as {guess['kind']} from the name or values"
+
+
+def _used_columns(keys: Keys) -> Iterator[Any]:
+    """Yield the columns that have another role than that of a feature."""
+    sections = [keys.get(name) for name in ("label", "weight", "event_time")]
+    unique, explode = keys["source"].get("unique"), keys.get("explode") or {}
+    for section in (*sections, *(keys.get("labels") or ()), as_section(unique, "column")):
+        yield from ((section or {}).get(key) for key in ("column", "known_at"))
+    yield from (*map(explode.get, ("positive_in", "positive_at")), keys["source"].get("order_by"))
+    yield from as_section(keys.get("statistics"), "kind").get("mean") or ()
+    yield keys.get("train", {}).get("metrics", {}).get("impression")
