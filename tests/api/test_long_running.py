@@ -67,6 +67,17 @@ def test_repeating_an_interrupted_call_gives_the_uninterrupted_model(name):
         assert model.metrics["examples"] == whole.metrics["examples"]
 
 
+@pytest.mark.parametrize("kind", ["fm", "deepfm"])
+def test_an_interruption_loses_no_single_record(kind):
+    model, whole = (model_of(kind).fit(clicks(100)) for _ in range(2))
+    first, second = clicks(2, seed=1).to_pylist()
+    with ctrl_c_in_push(0), pytest.raises(KeyboardInterrupt):
+        model.learn_one(first) or model.digest()
+    for one, record in ((model, second), (whole, first), (whole, second)):
+        one.learn_one(record)
+    assert (model.digest(), model.metrics["examples"]) == (whole.digest(), 102)
+
+
 @pytest.mark.parametrize("kept", [100, 10_000])
 def test_unusable_data_changes_nothing_even_after_usable_rows(kept, tmp_path, monkeypatch):
     monkeypatch.setattr(engine, "_KEPT_RECORDS", kept)

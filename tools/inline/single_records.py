@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.errors import SpecError
+from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_column
 from trilith.ingest.sources.json_values import member
@@ -87,30 +88,39 @@ class SingleRecords:
         if self._draws:
             raise SpecError("negatives.draw takes negatives from a whole table; use partial_fit")
         event_ts_us = self._event_time(record)
-        prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
-        if prediction is not None:
-            self._offset += 1
-            self._unscored.append((record, event_ts_us, prediction))
-            if len(self._unscored) >= _SCORED_TOGETHER:
-                self.flush()
-            return
-        self.flush()
-        self._learner.offer(self._ready(record, event_ts_us))
-        self._learner.advance()
-        self._offset += 1
-        self._engine.ledger.account(*self._learner.collect()[0])
-        self._engine.forget_changes()
+        try:
+            prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
+            if prediction is not None:
+                self._unscored.append((record, event_ts_us, prediction))
+        except KeyboardInterrupt as error:  # deferring it would take as long as the step
+            error.add_note("The model may have trained on this record without counting it.")
+            raise
+        if prediction is None or len(self._unscored) >= _SCORED_TOGETHER:
+            self.flush()
+        if prediction is None:
+            ready = self._ready(record, event_ts_us)
+            with deferred_interrupts():
+                self._learner.offer(ready)
+                self._learner.advance()
+                self._offset += 1
+                self._engine.ledger.account(*self._learner.collect()[0])
+                self._engine.forget_changes()
 
     def flush(self) -> None:
         """End the fast path's run of records, and add them to the metrics."""
-        unscored, self._unscored = self._unscored, []
-        if self._plain is not None:
+        if self._plain is None:
+            return
+        with deferred_interrupts():
+            unscored, self._unscored = self._unscored, []
+            self._offset += len(unscored)
             self._plain.finish(Span(_PARTITION, self._offset - len(unscored), self._offset))
-        if unscored:
-            records, times, predictions = zip(*unscored, strict=True)
-            prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
-            self._engine.ledger.account(prepared, BatchResult(np.array(predictions, np.float32)))
-            self._engine.forget_changes()
+            if unscored:
+                records, times, predictions = zip(*unscored, strict=True)
+                prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
+                self._engine.ledger.account(
+                    prepared, BatchResult(np.array(predictions, np.float32))
+                )
+                self._engine.forget_changes()
 
     def _ready(self, record: Record, event_ts_us: int) -> Ready:
         prepared = self._prepared(self._micro_batch([record], [event_ts_us]))

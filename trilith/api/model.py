@@ -248,6 +248,9 @@ class Model:
 
         user: The user's ID, a mapping with the features of the context, or None for a visitor without an ID.
 
+        Items are returned as strings, even if the model trained on integers. To compare them with an integer
+        column, convert them: `[int(item) for item in best.items]`.
+
         Other kinds than "recommender" need `serve={"recommend": {"item": FEATURE}}`, and their first call
         after training reads all items. Raises BadRequestError for an invalid argument.
         """
