@@ -5,8 +5,6 @@ model.recommender.tables describes the layouts. Rows are flat, and entry i goes 
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 
 from trilith.base.arrays import F32, F64, I64, U32, Int
@@ -139,7 +137,7 @@ def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
         store(rows, at + LATEST, max(time_s, load(rows, at + LATEST)))
         for h in range(half_lives_s.shape[0]):
             left, count = (
-                math.exp2(-abs(since_s) / load(half_lives_s, h)),
+                np.exp2(-abs(since_s) / load(half_lives_s, h)),
                 load(rows, at + COUNTS + h),
             )
             store(
