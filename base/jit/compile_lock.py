@@ -18,9 +18,9 @@ _POLL_S = 0.02
 
 
 @contextmanager
-def compile_lock(index: Path) -> Iterator[None]:
-    """Hold an exclusive lock for a cache index file, or run unlocked if its directory is not writable."""
-    lock = index.with_suffix(".lock")
+def compile_lock(path: Path) -> Iterator[None]:
+    """Hold an exclusive lock for a kernel's cache path, or run unlocked if its directory is not writable."""
+    lock = path.with_suffix(".lock")
     fd = -1
     with suppress(OSError):
         lock.parent.mkdir(parents=True, exist_ok=True)

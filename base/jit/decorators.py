@@ -32,9 +32,9 @@ listen_to_numba()
 def _folder_digest(folder: Path) -> str:
     """Hash the sources of a folder, and of the `kernels` folders of other packages that they import."""
     source = b"".join(file.read_bytes() for file in sorted(folder.glob("*.py")))
-    packages = {name.decode() for name in re.findall(rb"from trilith\.(\w+)\.kernels", source)}
-    others = sorted(packages - {folder.parent.name})
-    imported = "".join(_folder_digest(PACKAGE_ROOT / name / "kernels") for name in others)
+    names = set(re.findall(r"from trilith\.([\w.]+\.kernels)\b", source.decode()))
+    folders = sorted(PACKAGE_ROOT.joinpath(*name.split(".")) for name in names)
+    imported = "".join(_folder_digest(one) for one in folders if one.resolve() != folder.resolve())
     return hashlib.blake2b(source + imported.encode(), digest_size=16).hexdigest()
 
 

@@ -97,7 +97,7 @@ class WritableKernelFolder(KernelFolder):
             if not (path / _CONTENTS).exists() or (path / _CONTENTS).read_bytes() != contents:
                 for file in self.files():
                     file.unlink()
-            _write(path / _CONTENTS, contents)
+            write_atomically(path / _CONTENTS, contents)
         except OSError as error:
             raise self._unwritable(error) from error
 
@@ -124,7 +124,7 @@ class WritableKernelFolder(KernelFolder):
         try:
             for key in self._missed:
                 file, code = self._file(*key), self._offered[key]
-                _write(file, _checksum(file, code) + code)
+                write_atomically(file, _checksum(file, code) + code)
         except OSError as error:
             raise self._unwritable(error) from error
         self.added += len(self._missed)
@@ -217,7 +217,8 @@ def _checksum(file: Path, code: bytes) -> bytes:
     return _digest(file.name.encode() + code)
 
 
-def _write(file: Path, data: bytes) -> None:
+def write_atomically(file: Path, data: bytes) -> None:
+    """Replace a file, so that readers see either its old or its new contents."""
     descriptor, name = tempfile.mkstemp(dir=file.parent, prefix=".writing-")
     try:
         with os.fdopen(descriptor, "wb") as opened:

@@ -11,18 +11,25 @@ import os
 import pickle
 import stat
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import cache, cached_property, partial, update_wrapper
+from hashlib import sha256
 from inspect import signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import llvmlite
 import numba
 from llvmlite import binding as llvm
 
 from trilith.base.jit.compile_lock import compile_lock
-from trilith.base.jit.kernel_folder import KernelFolder, WritableKernelFolder, folder_in_use
+from trilith.base.jit.kernel_folder import (
+    KernelFolder,
+    WritableKernelFolder,
+    folder_in_use,
+    write_atomically,
+)
 from trilith.base.jit.parallel import delegating_misses, report_miss
 
 if TYPE_CHECKING:
@@ -34,6 +41,8 @@ logger = logging.getLogger(__name__)
 OPTIONS = {"nogil": True, "error_model": "numpy", "_nrt": False, "no_cfunc_wrapper": True}
 
 _core: Any = numba.core
+# This module decides how kernels are compiled, so a change to it outdates them.
+_OWN_DIGEST = sha256(Path(__file__).read_bytes()).hexdigest()
 
 # The effect of each fallback, and a function that fails if numba lacks the API that avoids it.
 _UNCACHED = "kernels cannot be cached, and every start spends about a minute compiling"
@@ -93,24 +102,39 @@ def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
     return True
 
 
-def _tie_cache_to_folders(dispatcher: Any, digest: str) -> None:
-    """Invalidate the cached code when any kernel source changes, not only its own file.
+class _CheckedFiles:
+    """A kernel's cache files, one per signature and CPU. Each has a checksum of its code and its sources.
 
-    numba checks only the timestamp of the function's own file, so it misses changes to inlined functions.
+    This replaces numba's index, which points to outdated code after an interrupted write, and which misses
+    changes to inlined functions. An outdated or damaged file is a cache miss.
     """
-    cache_file = dispatcher._cache._cache_file
-    stamps = (repr(dispatcher.targetoptions), digest)
-    cache_file._source_stamp = (cache_file._source_stamp, *stamps)
-    load_index = cache_file._load_index
 
-    def load_known_index() -> Any:
-        """Load the cache index, or return an empty one if it refers to types that no longer exist."""
-        try:
-            return load_index()
-        except (AttributeError, ImportError):
-            return {}
+    def __init__(self, dispatcher: Any, digest: str) -> None:
+        replaced = dispatcher._cache._cache_file
+        self.path = Path(replaced._index_path)
+        versions = numba.__version__, llvmlite.__version__, _OWN_DIGEST
+        self._stamp = repr((replaced._source_stamp, dispatcher.targetoptions, digest, versions))
 
-    cache_file._load_index = load_known_index
+    def load(self, key: Any) -> Any:
+        # The code may refer to a type that no longer exists.
+        with suppress(FileNotFoundError, AttributeError, ImportError):
+            checksum, _, code = self._file(key).read_bytes().partition(b"\n")
+            if checksum == self._checksum(code):
+                saved_key, parts = pickle.loads(code)  # noqa: S301  # it is machine code, which is run
+                return parts if saved_key == key else None
+        return None
+
+    def save(self, key: Any, parts: Any) -> None:
+        code = _core.serialize.dumps((key, parts))
+        write_atomically(self._file(key), self._checksum(code) + b"\n" + code)
+
+    def _file(self, key: Any) -> Path:
+        signature, cpu, *_ = key
+        name = sha256(f"{_spelled(signature)} {cpu}".encode()).hexdigest()[:16]
+        return self.path.with_suffix(f".{name}.nbc")
+
+    def _checksum(self, code: bytes) -> bytes:
+        return sha256(self._stamp.encode() + code).hexdigest().encode()
 
 
 def _enable_cache(dispatcher: Any, digest: str) -> None:
@@ -130,7 +154,7 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
     dispatcher._cache._guard_against_spurious_io_errors = _without_cache
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)
     dispatcher._cache._impl.rebuild = _load_compiled
-    _tie_cache_to_folders(dispatcher, digest)
+    dispatcher._cache._cache_file = _CheckedFiles(dispatcher, digest)
     _compile_under_lock(dispatcher)
 
 
@@ -144,7 +168,7 @@ def _compile_under_lock(dispatcher: Any) -> None:
     compile_alone, save = compiler.compile, cache.save_overload
 
     def compile_or_load(types: Any, return_type: Any) -> Any:
-        with compile_lock(Path(cache._cache_file._index_path)):
+        with compile_lock(cache._cache_file.path):
             found = cache.load_overload(types, dispatcher.targetctx)
             if found is None:
                 found = compile_alone(types, return_type)
@@ -178,7 +202,7 @@ def _without_cache() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        _warn_about_failing_cache(str(error))
+        _warn_about_failing_cache(error.strerror or str(error))
 
 
 @cache

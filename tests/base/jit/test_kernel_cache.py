@@ -6,6 +6,7 @@ import errno
 import os
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -13,6 +14,7 @@ import numpy as np
 import pytest
 from numba.core.dispatcher import Dispatcher
 
+from trilith.base.jit import decorators, numba_private
 from trilith.base.jit.decorators import kernel
 
 ROOT = Path(__file__).parents[3]
@@ -123,3 +125,56 @@ def test_kernels_run_uncached_though_numba_has_changed(
         fresh(x)
         assert x.tolist() == [0.0, 2.0, 4.0]
     assert [record.getMessage()[:6] for record in caplog.records] == ["numba "]
+
+
+@pytest.fixture
+def release(tmp_path, monkeypatch):
+    """A function that imports a kernel which returns `number`, and returns its result and cache hits."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr("numba.config.CACHE_DIR", str(tmp_path / "cache"))
+    (tmp_path / "sample.py").write_text("from inlined import N\ndef get():\n    return N")
+
+    def run(number):
+        (tmp_path / "inlined.py").write_text(f"N = {number}")
+        decorators._folder_digest.cache_clear()
+        compiled = kernel(import_module("sample").get)
+        result = compiled(), len(compiled.stats.cache_hits)
+        del sys.modules["sample"], sys.modules["inlined"]
+        return result
+
+    return run
+
+
+def test_a_failed_write_never_revives_outdated_code(release, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    assert [release(1), release(1)] == [(1, 0), (1, 1)]
+    with monkeypatch.context() as patch:
+        patch.setattr(numba_private, "write_atomically", fail)
+        assert release(2) == (2, 0)
+    assert [release(2), release(2)] == [(2, 0), (2, 1)]
+
+
+def test_a_damaged_or_outdated_cache_file_is_replaced(release, tmp_path):
+    release(1)
+    [file] = tmp_path.rglob("*.nbc")
+    outdated = file.read_bytes()
+    release(2)
+    good = file.read_bytes()
+    for data in (b"", good[:-9], good[:900] + bytes([good[900] ^ 1]) + good[901:], outdated):
+        file.write_bytes(data)
+        assert [release(2), release(2)] == [(2, 0), (2, 1)]
+
+
+def test_a_change_to_imported_kernels_of_a_nested_package_outdates_the_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(decorators, "PACKAGE_ROOT", tmp_path)
+    (nested := tmp_path / "ps/state/kernels").mkdir(parents=True)
+    (tmp_path / "user.py").write_text("from trilith.ps.state.kernels.keep import N")
+    digests = set()
+    for number in (1, 2):
+        (nested / "keep.py").write_text(f"N = {number}")
+        decorators._folder_digest.cache_clear()
+        digests.add(decorators._folder_digest(tmp_path))
+    assert len(digests) == 2
