@@ -73,7 +73,8 @@ class Overwrite(MergeRule):
 class AttachToEmbedding(Overwrite):
     """An update rule for auxiliary rows that are kept only while their feature ID has an embedding.
 
-    An existing row is rewritten only if its feature has a TTL, to renew that TTL.
+    An existing row is rewritten only if its feature has a TTL, to renew that TTL. An update may have one more
+    word than a row: the time of the ID's latest event in seconds, as a uint32. The TTL then runs from that time.
     """
 
     name = "attach to embedding"

@@ -16,10 +16,9 @@ from trilith.model.lookup import LookupBuilder
 from trilith.model.retrieval_logs import logged_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
-from trilith.ps.state.names import encoded_names
 from trilith.worker.delayed_labels import NOT_SERVED, DelayedLabels
 from trilith.worker.learners import ForwardingLearner, Ready
-from trilith.worker.step import BatchState
+from trilith.worker.step import BatchState, names_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -95,7 +94,7 @@ class EnrichingLearner(ForwardingLearner):
                 batch = _trained_part(batch, examples, seen.learned)
                 enriched = seen.batch if seen.is_late else examples.enriched()
                 if prepared.updates is not None:
-                    updates |= _new_items(prepared.updates, prepared.batch.names)
+                    updates |= _new_items(prepared.updates, prepared.batch.names, seen.batch)
                     event_ts_us = max(event_ts_us, prepared.updates.event_ts_us)
                 state = BatchState(updates, event_ts_us, survives_drop=True)
             if delayed is not None and arrivals is not None:
@@ -172,10 +171,13 @@ class LoggingLearner(ForwardingLearner):
         self._learner.offer(ready._replace(state=ready.state._replace(updates=updates)))
 
 
-def _new_items(updates: CatalogUpdates, trained: IdTexts | None) -> dict[str, StateUpdate]:
+def _new_items(
+    updates: CatalogUpdates, trained: IdTexts | None, seen: Batch
+) -> dict[str, StateUpdate]:
     """Return the state updates that give the items of catalog updates their embeddings and names.
 
     They replace the names that the training step would push, so they include those in `trained`.
+    `seen` has the times of both the examples and the updates.
     """
     if updates.names is None:
         return {}
@@ -183,7 +185,9 @@ def _new_items(updates: CatalogUpdates, trained: IdTexts | None) -> dict[str, St
     both = [updates.names] if trained is None else [updates.names, trained]
     fids, first = np.unique(np.concatenate([one.fids for one in both]), return_index=True)
     texts = np.concatenate([one.texts for one in both])
-    return found | {t: StateUpdate(*rows) for t, rows in encoded_names(fids, texts[first]).items()}
+    return found | names_of(
+        replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
+    )
 
 
 def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:

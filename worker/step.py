@@ -11,6 +11,7 @@ import numpy as np
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
+from trilith.model.fids import IDENTITY_BITS
 from trilith.model.loss import loss_of
 from trilith.model.platt import SCALING, scaling_of
 from trilith.model.sample_weights import Scaled, with_scaled_weights
@@ -250,9 +251,23 @@ def _step(inputs: Inputs, probabilities: F32, gradients: Gradients, scaled: Scal
 
 
 def names_of(batch: Batch) -> dict[str, StateUpdate]:
-    """Return the state updates that store the original strings of the batch's feature IDs."""
-    encoded = {} if batch.names is None else encoded_names(*batch.names)
-    return {table: StateUpdate(*rows) for table, rows in encoded.items()}
+    """Return the state updates that store the original strings of the batch's IDs, with their latest times."""
+    if batch.names is None or not len(known := np.sort(batch.names.fids)):
+        return {}
+    times_s = (np.maximum(batch.event_ts_us, 0) // 1_000_000).astype(np.uint32)
+    latest_s, slots = (
+        np.zeros(len(known), np.uint32),
+        {*(known >> np.uint64(IDENTITY_BITS)).tolist()},
+    )
+    for one in batch.columns.values():
+        if one.offsets is None and batch.size and int(one.fids[0]) >> IDENTITY_BITS in slots:
+            at = np.searchsorted(known[:-1], one.fids)
+            np.maximum.at(latest_s, at, times_s * (known[at] == one.fids))
+    words = latest_s.view(np.float32)[:, None]
+    return {
+        table: StateUpdate(fids, np.hstack([rows, words[np.searchsorted(known, fids)]]))
+        for table, (fids, rows) in encoded_names(*batch.names).items()
+    }
 
 
 def not_finite(error: NonFiniteGradientError) -> str:

@@ -13,12 +13,14 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import U64, Bool
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.messages import StateUpdate
     from trilith.ps.table.table import Table
 
 _SLOT_BITS = np.uint64(48)
+# Ages are rounded down to this many steps of a TTL, so that a batch usually has only one age.
+_TTL_STEPS = 1_000
 
 
 def state_table(
@@ -42,6 +44,23 @@ def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     removed = rows.room_for_removals(rows.most_removals(fids.size))
     times = rows.clock_s, rows.epoch
     keep_rows(rows.arrays, rows.layout, rows.policies, fids, *times, rows.capacity_rows, removed)
+
+
+def _attach(table: Table, fids: U64, rows: F32, now_s: int) -> None:
+    """Write the rows that are new or whose TTL would end later. See AttachToEmbedding."""
+    width, due = table.spec.width, ~table.contains(fids)
+    seen_s = np.full(len(fids), now_s, np.uint32)
+    times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
+    for slot, ttl_s in ((one.slot, one.ttl_s) for one in table.spec.slots if one.ttl_s is not None):
+        own = np.flatnonzero(fids >> _SLOT_BITS == slot)
+        ages_s = np.maximum(now_s - times_s[own].astype(np.int64), 0)
+        ages_s -= ages_s % max(ttl_s // _TTL_STEPS, 1)
+        seen_s[own], due[own] = now_s - ages_s, False
+        for age_s in np.unique(ages_s[ages_s <= ttl_s]).tolist():
+            at = own[ages_s == age_s]
+            due[at] = ~table.rows.contains(fids[at], now_s - age_s + ttl_s)
+    if due.any():
+        table.upsert(fids[due], rows[due, :width], rows[due, :0], seen_s[due])
 
 
 class StateTables:
@@ -74,11 +93,9 @@ class StateTables:
             rule = table.spec.rule
             assert isinstance(rule, MergeRule)  # noqa: S101  # Table.check_update()
             if name in self._attached:
-                expiring = [one.slot for one in table.spec.slots if one.ttl_s is not None]
                 due = self._has_embedding(fids)
-                due[due] = ~table.contains(fids[due]) | np.isin(fids[due] >> _SLOT_BITS, expiring)
-                fids, rows = fids[due], rows[due]
-            if fids.size:
+                _attach(table, fids[due], rows[due], now_s)
+            elif fids.size:
                 if isinstance(rule, EntryRule):
                     fids, places = np.unique(fids, return_inverse=True)
                     entries, rows = np.array(rows), table.pull(fids)

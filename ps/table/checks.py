@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import ShapeError
+from trilith.ps.merge_rules import AttachToEmbedding
 from trilith.ps.table.arrays import as_fids
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
 def check_update(spec: TableSpec, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
     shape = (as_fids(update.fids).size, spec.update_width)
+    if isinstance(spec.rule, AttachToEmbedding) and update.rows.shape[1:] == (spec.width + 1,):
+        shape = (shape[0], spec.width + 1)
     if not spec.is_state:
         if update.rows.shape != (shape[0], 0):
             raise ShapeError(
