@@ -62,7 +62,7 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool
         )
     if (model.event is None) != (model.weights is None):
         errors.reject(("model",), "event and weights belong together; set both, or neither")
-    if model.weights is not None and not any(model.weights.values()):
+    if model.weights is not None and max(model.weights.values()) <= 0:
         errors.reject(("model", "weights"), "no event would count; give a type a weight above 0")
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")

@@ -13,7 +13,7 @@ from trilith.model.fids import is_anonymous
 from trilith.model.recommender.guests import logins_of
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
-from trilith.model.recommender.updates import changes_of
+from trilith.model.recommender.updates import changes_of, hidden_in
 from trilith.ps.messages import Origin, RowGradients
 from trilith.worker.learners import ForwardingLearner, Outcome, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
@@ -79,16 +79,17 @@ class RecommenderLearner(SynchronousLearner):
         pulled = self._client.begin_pull({}, dense=True).result()
         trained = self._retrieval.events(self._client.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
-        if self._options.guest is None:
-            changes = changes_of(self._retrieval, batch, users, items, sampled, self._client.pull)
+        state, pull, guest = self._retrieval.state, self._client.pull, self._options.guest
+        guests = None if guest is None else batch.columns[guest].fids
+        others = [hidden_in(state, batch, users, guests, items, pull)] if state.hides else []
+        if guests is None:
+            changes = changes_of(self._retrieval, batch, users, items, sampled, pull)
         else:
-            guests, pull = batch.columns[self._options.guest].fids, self._client.pull
-            logins = logins_of(self._retrieval.state, batch, users, guests, items, pull)
-            users = logins.owners
-            changes = changes_of(
-                self._retrieval, batch, users, items, sampled, logins.applied(pull)
-            )
-            changes = changes._replace(updates=logins.before(changes.updates))
+            others.append(logins := logins_of(state, batch, users, guests, items, pull))
+            users, moved = logins.owners, logins.applied(pull)
+            changes = changes_of(self._retrieval, batch, users, items, sampled, moved)
+        for one in others:
+            changes = changes._replace(updates=one.before(changes.updates))
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
         step = replace(
@@ -118,11 +119,9 @@ class RecommenderLearner(SynchronousLearner):
         weights = batch.labels[changes.rows]
         scores = retrieval.ranker.train(ranker, found.x, listed.offsets, targets, weights)
         top, popular = self._top(found, scores), self._popular(found, targets)
-        # An event with an item that is never recommended to its user is no test.
-        had = requests.had(repeats=retrieval.state.repeats)
-        own = ~(had == wanted[:, None]).any(axis=1)
-        rows, weight = changes.rows[own], changes.candidates / len(requests)
-        return RetrievalSample(rows, items[rows], top[own], popular[own], weight, items)
+        own = changes.are_tests
+        rows = changes.rows[own]
+        return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
 
     def _popular(self, found: Retrieved, targets: I64) -> U64:
         """Return the baseline's top k: the most popular items at the half-life that has had the most hits."""

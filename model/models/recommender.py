@@ -67,10 +67,10 @@ class RecommenderModel(ModelOptions):
         "action",
         default=None,
     )
-    weights: dict[str, Annotated[float, bounded(ge=0, le=100)]] | None = key(
-        "Weight of each type of event. A type of weight 0 only updates the item's attributes, and "
-        "records of other types are quarantined. Leave it null if there is no `event`.",
-        {"view": 1, "cart": 3, "purchase": 5},
+    weights: dict[str, Annotated[float, bounded(ge=-1, le=100)]] | None = key(
+        "Weight of each type of event. A type of weight 0 only updates the item's attributes. A negative "
+        "weight, as for a dislike, hides the item from the user. Records of other types are quarantined. Leave it null if there is no `event`.",
+        {"view": 1, "cart": 3, "purchase": 5, "dislike": -1},
         min_length=1,
         max_length=200,
         default=None,
@@ -115,7 +115,8 @@ class RecommenderModel(ModelOptions):
             if one.name in slots or one.is_vector
         )
         ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
-        return RecommenderState(*ids, self.repeats, *sizes, guest_slot=guest, attributes=attributes)
+        hides = any(one < 0 for one in (self.weights or {}).values())
+        return RecommenderState(*ids, self.repeats, *sizes, guest, attributes, hides)
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Events(NamedTuple):
-    """A batch as the sources see it. Its labels are the events' weights, and 0 marks a catalog update.
+    """A batch as the sources see it. Its labels are the events' weights, which are positive if they count.
 
     distinct, places: The identities of its items, and each example's index among them.
     counts: The rows of those items in the @items table, with the batch counted.

@@ -50,7 +50,7 @@ class EventWeights(LabelSpec):
         problem = "has a value that is not in model.weights"
         rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
         weights = np.array([weight for _, weight in self.weights], np.float32)
-        found: F32 = (is_type * weights).max(axis=1) * has_user
+        found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], np.float32(0))
         return found
 
 

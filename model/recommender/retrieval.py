@@ -12,10 +12,10 @@ from trilith.model.recommender.candidates import Listed, Pool
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.sources import SOURCES
-from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, SEEN, doubles
+from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, SEEN, doubles, hiding_ids
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import Support
     from trilith.model.recommender.requests import Requests
@@ -85,8 +85,12 @@ class Retrieval:
         self.ranker.scale(x)
         return Retrieved(listed, x, supports)
 
+    def are_hidden(self, users: U64, items: I64, pull: Pull) -> Bool:
+        """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
+        return pull({SEEN: self.state.seen_keys(hiding_ids(users), items)})[SEEN][:, 0] > 0
+
     def _listed(self, requests: Requests, pool: Pool, pull: Pull, *, include_had: bool) -> Listed:
-        """Flatten the pool, without the items that have expired or that the users had before their histories."""
+        """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
         most = pool.items.shape[1]
         cells = np.flatnonzero(np.arange(most) < pool.counts[:, None])
         items, owners = (
@@ -104,6 +108,8 @@ class Retrieval:
         is_kept = (counts[:, FIRST] > 0)[places]
         if len(doubtful):
             is_kept[doubtful] &= pulled[SEEN][:, 0] == 0
+        if self.state.hides:
+            is_kept &= ~self.are_hidden(requests.users[owners], items, pull)
         if not is_kept.all():
             items, owners, cells, places = (one[is_kept] for one in (items, owners, cells, places))
         offsets = np.searchsorted(owners, np.arange(len(requests) + 1))

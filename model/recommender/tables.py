@@ -11,6 +11,8 @@ With model.guest, guests have rows in @users and @seen too, and there are two mo
 @trails      one row for each event of a guest, because the rows of @seen cannot be listed
 @logins      the history that a guest's latest login moved, after a tag of its batch
 
+The items that a user has hidden are stored as the history and seen items of a second ID: see hiding_ids().
+
 Items are stored as identities, the low 48 bits of their feature IDs. model.recommender.kernels.merges has the
 layouts.
 """
@@ -23,7 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK
+from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.kernels import merges
 from trilith.ps.merge_rules import EntryRule, Overwrite, words_of
 from trilith.ps.state.tables import state_table
@@ -143,6 +145,7 @@ class RecommenderState:
     """The slots and sizes of a recommender's state, which determine its keys and tables.
 
     neighbors, history: The entries of a list of neighbors, and of a user's history.
+    hides: Whether some type of event hides its item from its user.
     """
 
     user_slot: int
@@ -152,6 +155,7 @@ class RecommenderState:
     history: int
     guest_slot: int | None = None
     attributes: tuple[ItemAttribute, ...] = ()
+    hides: bool = False
 
     @property
     def history_width(self) -> int:
@@ -163,12 +167,13 @@ class RecommenderState:
         guests = {} if self.guest_slot is None else {self.guest_slot: ttl_s[self.guest_slot]}
         users |= guests
         of_guests = [state_table(LOGINS, 2 + self.history_width, Overwrite(), guests)]
-        of_guests += [] if self.repeats else [state_table(TRAILS, 2, Overwrite(), guests)]
+        has_seen = self.hides or not self.repeats
+        of_guests += [state_table(TRAILS, 2, Overwrite(), guests)] if has_seen else []
         history_rule = MoveHistories() if guests else AddToHistory()
         tables = [
             state_table(USERS, self.history_width, history_rule, users),
             *(of_guests if guests else []),
-            *([] if self.repeats else [state_table(SEEN, 1, Overwrite(), users)]),
+            *([state_table(SEEN, 1, Overwrite(), users)] if has_seen else []),
             state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
             state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
             state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
@@ -199,8 +204,13 @@ class RecommenderState:
         return pair_identities(users, items) | np.where(is_guest, own, prefix)
 
 
-_BEFORE_SALT = 0x9E37_79B9_7F4B
+_BEFORE_SALT, _HIDING_SALT = 0x9E37_79B9_7F4B, np.uint64(0xC2B2_AE3D_27D4)
 _ODD = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
+
+
+def hiding_ids(users: U64) -> U64:
+    """Return the feature IDs under which the hidden items of users or guests are stored."""
+    return np.where(is_anonymous(users), users, users ^ _HIDING_SALT)
 
 
 def pair_identities(first: U64, second: I64) -> U64:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.model.fids import IDENTITY_MASK, is_anonymous
 from trilith.model.recommender.candidates import Events
+from trilith.model.recommender.guests import Logins, logins_of
+from trilith.model.recommender.kernels.merges import HISTORY_HEAD, HISTORY_USED
 from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
@@ -18,13 +21,15 @@ from trilith.model.recommender.tables import (
     AddDecayed,
     doubles,
     entries_of,
+    hiding_ids,
     history_entries,
+    pair_identities,
 )
 from trilith.ps.merge_rules import words_of
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.retrieval import Retrieval
@@ -37,14 +42,15 @@ class Changes(NamedTuple):
     """A batch's state updates by table, and the requests that its first events would have answered.
 
     rows, wanted: Those events' indices in the batch, and the identities of their items.
-    candidates: The number of the batch's events that could have been requests.
+    are_tests: Which requests count for the metrics. weight: How many events each of them stands for.
     """
 
     updates: dict[str, StateUpdate]
     requests: Requests
     rows: I64
     wanted: I64
-    candidates: int
+    are_tests: Bool
+    weight: float
 
 
 def changes_of(
@@ -61,10 +67,11 @@ def changes_of(
     times_s = batch.event_ts_us / _US
     distinct, places = np.unique(identities, return_inverse=True)
     rows = np.flatnonzero((weights > 0) & ~is_anonymous(users))
+    rows = rows[_shuffled_ties(batch.event_ts_us[rows], users[rows], identities[rows])]
     known, numbers = np.unique(users[rows], return_inverse=True)
     pulled = pull({USERS: known, ITEMS: state.item_fids(distinct)})
 
-    counted = entries_of(times_s, weights)
+    counted = entries_of(times_s, np.maximum(weights, 0))
     AddDecayed().add(pulled[ITEMS], places, counted)
     keys = np.append(items, state.named_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
@@ -75,23 +82,59 @@ def changes_of(
             fids = np.append(before.fids, new.fids)
             updates[table] = StateUpdate(fids, np.concatenate([before.rows, new.rows]))
 
-    entries = history_entries(identities[rows], batch.event_ts_us[rows] // _US, weights[rows])
-    updates[USERS] = StateUpdate(users[rows], entries)
-    if not state.repeats:
-        seen = np.unique(state.seen_keys(users[rows], identities[rows]))
-        updates[SEEN] = StateUpdate(seen, np.ones((len(seen), 1), np.float32))
-    first = rows[:sampled]
+    seconds = batch.event_ts_us[rows] // _US
+    updates |= _logged(state, users[rows], identities[rows], seconds, weights[rows])
+    first, entries = rows[:sampled], updates[USERS].rows
+    stored = pulled[USERS].view(np.uint32)[numbers[:sampled]]
+    # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
+    is_cut = (stored[:, HISTORY_USED] > 0) & (stored[:, HISTORY_HEAD] == seconds[:sampled])
     earlier = np.empty((len(first), state.history_width), np.float32)
     updates[NEIGHBORS] = _pairs(state, pulled[USERS], numbers, entries, weights[rows], earlier)
-    requests = Requests.of(users[first], times_s[first], earlier)
-    return Changes(updates, requests, first, identities[first], len(rows))
+    # A late event would teach the ranker to predict the past from a later history.
+    in_time = earlier.view(np.uint32)[:, HISTORY_HEAD] <= seconds[:sampled]
+    first, weight = first[in_time], len(rows) / max(len(first), 1)
+    requests = Requests.of(users[first], times_s[first], earlier[in_time])
+    is_had = (requests.had(repeats=state.repeats) == identities[first, None]).any(axis=1)
+    return Changes(updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight)
+
+
+def hidden_in(
+    state: RecommenderState, batch: Batch, users: U64, guests: U64 | None, items: U64, pull: Pull
+) -> Logins:
+    """Return the changes for a batch's events of negative weight, and for the hidden items that logins move."""
+    state, weights = replace(state, repeats=False), -np.asarray(batch.labels)
+    logins = Logins(hiding_ids(users), {})
+    if guests is not None:
+        negated = replace(batch, labels=weights)
+        logins = logins_of(state, negated, logins.owners, hiding_ids(guests), items, pull)
+    rows = np.flatnonzero((weights > 0) & ~is_anonymous(logins.owners))
+    hidden = (items[rows] & np.uint64(IDENTITY_MASK)).astype(np.int64)
+    new = _logged(state, logins.owners[rows], hidden, batch.event_ts_us[rows] // _US, weights[rows])
+    return replace(logins, updates=logins.before(new))
+
+
+def _logged(
+    state: RecommenderState, users: U64, items: I64, times_s: I64, weights: F32
+) -> dict[str, StateUpdate]:
+    """Return the updates that add events to their users' histories and seen items."""
+    updates = {USERS: StateUpdate(users, history_entries(items, times_s, weights))}
+    if not state.repeats:
+        seen = np.unique(state.seen_keys(users, items))
+        updates[SEEN] = StateUpdate(seen, np.ones((len(seen), 1), np.float32))
+    return updates
+
+
+def _shuffled_ties(times_us: I64, users: U64, items: I64) -> I64:
+    """Return an order that shuffles each run of equal times, which an export may have sorted by item."""
+    runs = np.cumsum(np.diff(times_us, prepend=0) != 0)
+    return np.lexsort((pair_identities(pair_identities(users, times_us), items), runs))
 
 
 def _pairs(
     state: RecommenderState, histories: F32, users: I64, entries: F32, weights: F32, earlier: F32
 ) -> StateUpdate:
     """Return the entries for the lists of neighbors, and fill `earlier`. See find_pairs()."""
-    most = len(users) * (AFTER + BEFORE)
+    most = 2 * len(users) * (AFTER + BEFORE)
     lists, others = np.empty(most, np.int64), np.empty(most, np.int64)
     added = np.empty(most, np.float32)
     count = find_pairs(

@@ -30,14 +30,14 @@ from trilith.serving.errors import BadRequestError
 from trilith.serving.prediction import Prediction
 from trilith.serving.recommend.factors import attributes_of_items
 from trilith.serving.recommend.filters import availability, filters_of, values_of
-from trilith.serving.recommend.keeper import are_items, read_rows, warm_up_catalog
+from trilith.serving.recommend.keeper import read_rows, warm_up_catalog
 from trilith.serving.recommend.keeper_thread import KeeperThread
 from trilith.serving.recommend.messages import TopItems
 from trilith.serving.recommend.recommender import DEFAULT_K, Recommender
 from trilith.serving.recommend.sourced_filters import FilteredItems
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.base.clock import Clock
@@ -52,6 +52,8 @@ _US = 1_000_000
 _PAST_US = 86_400 * _US
 # A scan of the catalog gives the ranker this many more candidates than a request needs.
 _SCANNED = 200
+# The longest wait of a request for a catalog that is loaded on demand.
+_LOADING_S = 2.0
 
 
 def recommender_of(
@@ -73,8 +75,8 @@ def recommender_of(
 class SourcedRecommender:
     """A thread-safe recommender that reads only the rows of a request's candidates.
 
-    If items have attributes, it also keeps a catalog, which it scans if too few candidates pass the filters,
-    and searches by the items' vectors. It calls `before_scan` first.
+    It also keeps a catalog, which it scans if too few candidates are eligible, and searches by the items' vectors.
+    It calls `before_scan` first. If items have no attributes, only the first scan loads the catalog.
     """
 
     def __init__(
@@ -96,24 +98,22 @@ class SourcedRecommender:
         vectors = next(
             (one for one in self._retrieval.sources if isinstance(one, NearVectors)), None
         )
-        self.filtered: FilteredItems | None = None
-        if vectors is not None or attributes_of_items(predictor.spec):
-            self.filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
-        self._thread = None if self.filtered is None else KeeperThread(self.filtered.keeper, clock)
-        self.before_scan: Callable[[], None] = lambda: None
+        self.filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
+        self._has_attributes = vectors is not None or bool(attributes_of_items(predictor.spec))
+        self._thread = KeeperThread(self.filtered.keeper, clock)
+        self.before_scan: Callable[[], None] = partial(self._thread.wait_loaded, _LOADING_S)
 
     def start(self) -> None:
-        """Start the catalog thread, if there is a catalog. Idempotent."""
-        if self._thread is not None:
+        """Start the catalog thread if items have attributes. Idempotent."""
+        if self._has_attributes:
             self._thread.start()
 
     def close(self) -> None:
-        if self._thread is not None:
-            self._thread.close()
+        self._thread.close()
 
     def wait_loaded(self, timeout_s: float) -> None:
-        """Wait until the catalog, if there is one, has loaded all items. Raises NotReadyError on timeout."""
-        if self._thread is not None:
+        """Wait for the catalog if items have attributes. Raises NotReadyError on timeout."""
+        if self._has_attributes:
             self._thread.wait_loaded(timeout_s)
 
     def warm_up_model(self) -> None:
@@ -121,8 +121,7 @@ class SourcedRecommender:
         with self._lock:
             requests = self._requests(np.zeros(1, np.uint64), self._identities(["0"]), 0.0)
             self._retrieval.retrieve(requests, DEFAULT_K, self._predictor.pull)
-        if self.filtered is not None:
-            warm_up_catalog(self.filtered, self._predictor.spec)
+        warm_up_catalog(self.filtered, self._predictor.spec)
 
     def recommend(self, request: pb.RecommendRequest, context: Query) -> TopItems:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
@@ -153,15 +152,16 @@ class SourcedRecommender:
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
             had = np.append(session, self._guests_items(users[1:]))
         excluded = np.concatenate([self._identities(request.exclude), similar_to, had])[None]
-        found, passing = self._candidates(
-            requests, k, filters, excluded, include_had=request.include_had
-        )
-        scores = self._retrieval.ranker.scores(weights.dense[RANKER], found.x)
-        probabilities = softmax(scores, found.listed.offsets)
-        order = self._by_similarity(found, scores) if len(similar_to) else np.argsort(-scores)
-        best, names = self._named(found.listed.items, order[passing[order]], k)
+        for found, passing in self._candidates(
+            requests, users, k, filters, excluded, include_had=request.include_had
+        ):
+            scores = self._retrieval.ranker.scores(weights.dense[RANKER], found.x)
+            order = self._by_similarity(found, scores) if len(similar_to) else np.argsort(-scores)
+            best, names = self._named(found.listed.items, order[passing[order]], k)
+            if len(names) == k:
+                break
         prediction = Prediction(
-            probabilities[best],
+            softmax(scores, found.listed.offsets)[best],
             weights.version,
             weights.version.staleness_s(self._clock.now_us()),
             {},
@@ -177,16 +177,17 @@ class SourcedRecommender:
     def _candidates(
         self,
         requests: Requests,
+        users: U64,
         k: int,
         filters: Sequence[AttributeFilter],
         excluded: I64,
         *,
         include_had: bool,
-    ) -> tuple[Retrieved, Bool]:
-        """Return a request's candidates, and a mask of those that pass the filters: k or more, if they exist."""
+    ) -> Iterator[tuple[Retrieved, Bool]]:
+        """Yield ever more candidates, with a mask of those that pass the filters and that no user has hidden."""
         pull, extra, scanned = self._predictor.pull, np.empty(0, np.int64), 0
         near = extra
-        if self.filtered is not None and self.filtered.dim:
+        if self.filtered.dim:
             self.before_scan()
             near = self.filtered.nearest(requests, k, filters)
         while True:
@@ -196,12 +197,12 @@ class SourcedRecommender:
                     requests, k, pull, excluded=excluded, extra=more, include_had=include_had
                 )
             fids = self._retrieval.state.item_fids(found.listed.items)
-            if self.filtered is None:
-                return found, np.ones(len(fids), np.bool_)
-            passing = self.filtered.pass_filters(fids, filters)
-            passing[passing] = are_items(fids[passing], self._predictor.weights)
-            if np.count_nonzero(passing) >= k or len(extra) < scanned:
-                return found, passing
+            passing = self.filtered.pass_filters(fids, filters) & ~is_anonymous(fids)
+            for user in users[users != requests.users, None] if self._retrieval.state.hides else ():
+                passing &= ~self._retrieval.are_hidden(user, found.listed.items, pull)
+            yield found, passing
+            if len(extra) < scanned:
+                return
             self.before_scan()
             scanned = 4 * scanned or _SCANNED + k + excluded.size
             extra = self.filtered.scan(scanned, filters)

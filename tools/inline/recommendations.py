@@ -75,7 +75,7 @@ class InlineRecommender:
         context = context_of(request, self._rules, engine.clock.now_us())
         if isinstance(recommender, Recommender):
             self._load(recommender.keeper)
-        elif recommender.filtered is not None:
+        else:
             recommender.before_scan = partial(self._load, recommender.filtered.keeper)
         best = recommender.recommend(request, context)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)

@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from trilith.base.arrays import F32, I64, U32, Int
-from trilith.base.jit.decorators import kernel
+from trilith.base.jit.decorators import inlined, kernel
 from trilith.model.recommender.kernels.merges import (
     ENTRY,
     HISTORY_HEAD,
@@ -19,6 +19,22 @@ from trilith.ps.kernels.intrinsics import load, store
 
 # An event enters the "after" lists of this many earlier items, and its own "before" list gets this many.
 AFTER, BEFORE = 5, 20
+_Out = tuple[I64, I64, F32]
+
+
+@inlined
+def _pair(out: _Out, at: Int, first: Int, second: Int, distance: Int, weight: np.float32) -> Int:
+    """Write the entries for two items of one user from the index `at` on, and return the next index."""
+    lists, others, weights = out
+    store(lists, at, 2 * second + 1)
+    store(others, at, first)
+    store(weights, at, np.float32(weight / math.sqrt(distance)))
+    if distance > AFTER:
+        return at + 1
+    store(lists, at + 1, 2 * first)
+    store(others, at + 1, second)
+    store(weights, at + 1, np.float32(weight / distance))
+    return at + 2
 
 
 @kernel
@@ -33,36 +49,36 @@ def find_pairs(
     others: I64,
     weights: F32,
 ) -> Int:
-    """Add events to their users' histories in order, and return the number of pairs with earlier items.
+    """Add events to their users' histories in order, and return the number of pairs with their other items.
+
+    A late event is also paired with the items after it, unless its own item is among them, as in a replay.
 
     users: Each event's row in `histories`. events: Their history entries, uint32[n * 3].
     earlier: Receives the history before each of the first events, as many as fit.
-    lists, others, weights: Receive the pairs, and need n * (AFTER + BEFORE) elements. A list is twice its
+    lists, others, weights: Receive the pairs, and need 2 * n * (AFTER + BEFORE) elements. A list is twice its
         item's identity, plus 1 for the items that came before it.
     """
-    pairs = np.int64(0)
+    pairs, out = np.int64(0), (lists, others, weights)
     for i in range(users.shape[0]):
         at, item = load(users, i) * width, identity_at(events, ENTRY * i)
         if (i + 1) * width <= earlier.shape[0]:
             for j in range(width):
                 store(earlier, i * width + j, load(histories, at + j))
-        distance, weight = 0, load(event_weights, i)
+        distance, later, is_new, weight = np.int64(0), np.int64(0), True, load(event_weights, i)
         for j in range(np.int64(load(histories, at + HISTORY_USED))):
             entry = at + HISTORY_HEAD + ENTRY * j
             other = identity_at(histories, entry)
-            if other == item or load(histories, entry) > load(events, ENTRY * i):
-                continue
-            distance += 1
-            if distance > BEFORE:
-                break
-            store(lists, pairs, 2 * item + 1)
-            store(others, pairs, other)
-            store(weights, pairs, np.float32(weight / math.sqrt(distance)))
-            pairs += 1
-            if distance <= AFTER:
-                store(lists, pairs, 2 * other)
-                store(others, pairs, item)
-                store(weights, pairs, np.float32(weight / distance))
-                pairs += 1
+            if other == item:
+                is_new = load(histories, entry) < load(events, ENTRY * i)
+            elif load(histories, entry) > load(events, ENTRY * i):
+                later += 1
+            elif distance < BEFORE:
+                distance += 1
+                pairs = np.int64(_pair(out, pairs, other, item, distance, weight))
+        # If a full history has only later items, their distance is unknown.
+        if is_new and HISTORY_HEAD + ENTRY * later < width:
+            for j in range(max(int(later) - BEFORE, 0), later):
+                other = identity_at(histories, at + HISTORY_HEAD + ENTRY * j)
+                pairs = np.int64(_pair(out, pairs, item, other, later - j, weight))
         add_entry(histories, at, width, events, ENTRY * i)
     return pairs

@@ -128,6 +128,25 @@ def test_an_event_is_paired_with_its_users_earlier_items(events):
     assert [row[row >= 0].tolist() for row in requests.items] == before_first[:9]
 
 
+@pytest.mark.parametrize(
+    ("late", "expected"),
+    [
+        ((9, 15), {(1, 9): 1, (9, 2): 1, (9, 3): 0.5}),
+        ((9, 5), {}),  # before a full history
+        ((2, 20), {(1, 2): 1}),  # a replay
+    ],
+)
+def test_a_late_event_is_paired_with_the_items_around_its_time(late, expected):
+    row, one = history_row([(1, 10, 1), (2, 20, 1), (3, 30, 1)], 3), np.ones(1, np.float32)
+    entry = tables.history_entries(*np.array(late)[:, None], one)
+    found = zeros(50), zeros(50), np.zeros(50, np.float32)
+    given = zeros(1), words_of(entry), one, np.zeros(0, np.uint32)
+    pairs = range(find_pairs(words_of(row), row.size, *given, *found))
+    lists, others, weights = found
+    assert {(lists[i] // 2, others[i]): weights[i] for i in pairs if not lists[i] % 2} == expected
+    assert {(others[i], lists[i] // 2) for i in pairs if lists[i] % 2} == {*expected}
+
+
 @given(st.lists(st.lists(items | st.just(-1), min_size=12, max_size=12), min_size=1, max_size=3))
 def test_a_pool_takes_distinct_items_up_to_the_limit(rows):
     given = np.array(rows)
