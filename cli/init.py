@@ -102,7 +102,7 @@ def init(
         _option(
             "--weight",
             "TYPE=NUMBER",
-            "The weight of a type of event; 0 ignores it. Repeatable.",
+            "The weight of a type of event; 0 ignores it, and -1 hides its item from the user. Repeatable.",
             _RECOMMENDER,
         ),
     ] = None,
@@ -226,10 +226,10 @@ def init(
 def _weight(given: str) -> tuple[str, float]:
     name, _, number = given.rpartition("=")
     with suppress(ValueError):
-        if name and 0 <= (weight := float(number)) <= 100:
+        if name and -1 <= (weight := float(number)) <= 100:
             return name, int(weight) if weight.is_integer() else weight
     raise typer.BadParameter(
-        "write TYPE=NUMBER with a number from 0 to 100, such as purchase=5", param_hint="--weight"
+        "write TYPE=NUMBER with a number from -1 to 100, such as purchase=5", param_hint="--weight"
     )
 
 
@@ -266,7 +266,8 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
         rule = f" {label['positive_if']}" if "positive_if" in label else ""
         line("label", f"{draft.label.column.name}{rule}: {draft.label.reason}")
     time = sections.get("event_time", {})
-    column = f"{time['column']}: " if "column" in time else ""
+    unit = f" (--time-format {time['unit']})" if "unit" in time else ""
+    column = f"{time['column']}{unit}: " if "column" in time else ""
     line(
         "time",
         column

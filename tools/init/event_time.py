@@ -182,9 +182,10 @@ def _formats(column: Profile, *, is_certain: bool) -> list[str]:
     pattern = _DIGIT_PATTERNS.get(len(column.values[0]))
     formats = [pattern, "auto"] if pattern and len(column.values[0]) > 8 else ["auto"]
     formats += [pattern] if pattern else []
-    if (is_stamp or column.has_word(vocabulary("date at"))) and 32_000 < low <= high < min(
-        55_000, low + 7_000
-    ):
+    # Other names, such as response_time, may be those of durations.
+    is_date = is_stamp or column.has_word(vocabulary("date at")) or is_rising
+    is_date |= {*column.words} <= _TIMES | _EVENTS
+    if is_date and 32_000 < low <= high < min(55_000, low + 7_000):
         formats.append("excel")
     if is_stamp or (column.words == ("time",) and is_rising):
         formats.append("s")

@@ -14,16 +14,20 @@ from trilith.tools.init.columns import (
     ITEM_WORDS,
     USER_WORDS,
     Profile,
+    effect,
     find_column,
+    ranks,
     vocabulary,
 )
 from trilith.tools.init.drafter import RECOMMENDER, Drafter, LeftOut
 from trilith.tools.init.errors import InitError, NoIdsError
+from trilith.tools.init.event_time import DAY_US
 from trilith.tools.init.features import Feature, infer_feature, why_useless
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from trilith.base.arrays import Bool
     from trilith.tools.init.drafter import Draft
     from trilith.tools.init.event_time import Times
 
@@ -43,19 +47,19 @@ _GUEST_WORDS = vocabulary("anonymous anonymousid anon guest cookie pseudo visito
 _ID_ENDINGS = ID_WORDS | vocabulary("no nr number idx")
 _NAME_ENDINGS = vocabulary("name title description url session")
 _EVENT_WORDS = vocabulary("event action behavior behaviour interaction activity")
-# The first group with a word of an event type gives its weight.
+# The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
 _WEIGHTS = (
-    (0, vocabulary("remove removed delete dislike unlike skip skipped return returned refund")),
-    (0, vocabulary("cancel canceled cancelled impression shown update catalog")),
-    (1, vocabulary("view viewed views pageview pv click clicked detail open play read watch")),
-    (
-        3,
-        vocabulary(
-            "cart addtocart added basket wishlist fav favorite like liked save share checkout"
-        ),
-    ),
-    (5, vocabulary("purchase purchased buy bought order ordered transaction booking download")),
+    (0, vocabulary("remove delete undo unlike skip return refund cancel cancellation fail")),
+    (-1, vocabulary("dislike hide hidden downvote thumbsdown notinterested")),
+    (0, vocabulary("not impression shown update catalog")),
+    (1, vocabulary("view pageview pv click detail open play read watch")),
+    (3, vocabulary("cart addtocart added basket wishlist fav favorite like save share checkout")),
+    (5, vocabulary("purchase buy bought order transaction booking download")),
 )
+_ENDING = "(s|d|[lp]?ed)?"
+# The words that do not change the meaning of a purchase, unlike those in "order declined" or "cart abandoned".
+_NEUTRAL = ITEM_WORDS | _EVENT_WORDS | vocabulary("add to begin start complete place create paid")
+_TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
@@ -90,11 +94,13 @@ class RecommenderDrafter(Drafter):
         if (event := self._event_column(used)) is not None:
             model |= {"event": event.name, "weights": self._weights(event, user)}
             used.append(event)
-        features += self._attributes(user, item, model["item"], used)
+        features += self._attributes(has_id, item, model["item"], used)
+        self._note_doubts(time, used)
         self._tolerate(1 - item.present.mean(), "item")
         if (anonymous := 1 - has_id.mean()) > 0.01:
             self._notes.append(
-                f"{anonymous:.0%} of records have no {user.name}, and only update the item's attributes"
+                f"{anonymous:.0%} of records have no {user.name}, and only update the item's "
+                "attributes; if another column identifies their order or visitor, give it as --guest"
             )
         self._sections["model"] = model
         is_given = self._options.wants_recommender
@@ -124,15 +130,16 @@ class RecommenderDrafter(Drafter):
             for one in free
             if one.name not in self._times and 2 < len(one.values) < one.present.sum()
         ]
-        if not are_named:
-            largest = sorted(free, key=lambda one: -len(one.values))[: len(missing)]
-            free = [one for one in free if one in largest]
+        largest = sorted(free, key=lambda one: -len(one.values))[: len(missing)]
+        if not are_named and all(one in largest for one in free[: len(missing)]):
+            free = free[: len(missing)]
         if (
             missing
             and len(free) == len(missing)
             and (self._options.wants_recommender or not are_named)
         ):
             found |= dict(zip(missing, free, strict=True))
+            self._check_pairs(found["user"], found["item"])
             guesses = " and ".join(f"{found[role].name} is the {role}" for role in missing)
             self._notes.append(
                 f"the names give no hint, so {guesses}; if not, give --user and --item"
@@ -143,6 +150,32 @@ class RecommenderDrafter(Drafter):
                 f"{' and '.join(f'--{role}' for role in missing)}. The columns are {', '.join(self._columns)}"
             )
         return found["user"], found["item"]
+
+    def _check_pairs(self, user: Profile, item: Profile) -> None:
+        """Raise InitError if two guessed columns may be the first items of baskets."""
+        shared = len({*user.values} & {*item.values}) if user.numbers is None else 0
+        if self._sample.notes or shared > len(item.values) / 2:
+            why = "; ".join(self._sample.notes) or f"{user.name} and {item.name} share their values"
+            raise InitError(
+                f"cannot tell the user and the item ({why}). If each line is a basket, rewrite the file "
+                "with a basket ID and one item on each line; otherwise, give --user and --item"
+            )
+
+    def _note_doubts(self, time: Times | None, used: Sequence[Profile]) -> None:
+        if time is not None and not (time.valid % DAY_US).any():
+            self._notes.append(
+                f"{time.column.name} has no time of day, so the events of one day have no order; to use "
+                "the order of the file, give --time none"
+            )
+        for one in self._free(used):
+            if (
+                one.numbers is not None
+                and 0 < (count := (one.numbers < 0).sum()) < len(one.codes) / 2
+            ):
+                self._notes.append(
+                    f"{one.name} is negative in {count:,} sampled records; if they are refunds, remove "
+                    "them or give them a type of weight 0 (--event, --weight), or they count as purchases"
+                )
 
     def _guest(self, user: Profile, used: Sequence[Profile]) -> Profile | None:
         """Return the column that identifies a visitor in the records without a user, if there is one."""
@@ -196,7 +229,7 @@ class RecommenderDrafter(Drafter):
             return False
         is_named = column.has_word(_EVENT_WORDS)
         known = [
-            _usual_weight(one) is not None or (is_named and one in self._options.weights)
+            _usual_weight(one) != (1, False) or (is_named and one in self._options.weights)
             for one in column.values
         ]
         return bool(column.counts[known].sum() > (0 if is_named else 0.8 * column.counts.sum()))
@@ -205,16 +238,15 @@ class RecommenderDrafter(Drafter):
         given = self._options.weights
         types = [event.values[at] for at in np.argsort(-event.counts, kind="stable")]
         usual = {one: _usual_weight(one) for one in types if one not in given}
-        weights = {one: 1 if (own := usual.get(one)) is None else own for one in types} | dict(
-            given
-        )
-        if not any(weights[one] for one in types):
-            raise InitError(f"all types of {event.name} have the weight 0; give --weight TYPE=1")
-        if unknown := [one for one, weight in usual.items() if weight is None]:
-            self._notes.append(
-                f"these types of events got the weight 1: {', '.join(unknown)}; to change one, give "
-                "--weight TYPE=NUMBER"
-            )
+        weights = {one: given[one] if one in given else usual[one][0] for one in types} | {**given}
+        if max(weights[one] for one in types) <= 0:
+            raise InitError(f"no type of {event.name} exceeds the weight 0; give --weight TYPE=1")
+        for weight in (1, 0):
+            if unknown := [one for one in usual if usual[one] == (weight, False)]:
+                self._notes.append(
+                    f"these unknown types of events got the weight {weight}: {', '.join(unknown)}; give "
+                    "--weight TYPE=NUMBER, with 0 to ignore a type or -1 to hide its item from the user"
+                )
         if absent := [one for one in given if one not in types]:
             self._notes.append(f"no sampled record has {event.name} {' or '.join(absent)}")
         self._tolerate(float((user.present & ~event.present).mean()), "event type")
@@ -222,7 +254,7 @@ class RecommenderDrafter(Drafter):
         return weights
 
     def _attributes(
-        self, user: Profile, item: Profile, of: str, used: Sequence[Profile]
+        self, has_id: Bool, item: Profile, of: str, used: Sequence[Profile]
     ) -> list[Feature]:
         kinds = self._given_kinds()
         kept = {*kinds, *(self._named(name, "--keep") for name in self._options.keep)}
@@ -231,7 +263,7 @@ class RecommenderDrafter(Drafter):
         for name, column in self._columns.items():
             if column in used:
                 continue
-            reason = None if name in kept else self._why_not(column, user, item)
+            reason = None if name in kept else self._why_not(column, has_id, item)
             if name in dropped or reason:
                 self._left_out.append(LeftOut(name, "as given" if name in dropped else str(reason)))
                 continue
@@ -244,14 +276,14 @@ class RecommenderDrafter(Drafter):
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
         return features
 
-    def _why_not(self, column: Profile, user: Profile, item: Profile) -> str | None:
+    def _why_not(self, column: Profile, has_id: Bool, item: Profile) -> str | None:
         if useless := why_useless(column, is_complete=self._sample.is_complete):
             return useless
         if column.name in self._times:
             return "it is a time, but not the event time"
         whole = _as_strings(column) if column.is_typed_list else column
-        is_in_catalog = user.present[whole.present].mean() < 0.5
-        if not (is_in_catalog or "price" in column.words or _agreement(whole, item) > 0.7):
+        is_in_catalog = not has_id[whole.present].any()
+        if not (is_in_catalog or _is_price(column, item) or _agreement(whole, item) > 0.7):
             if column.has_word(_EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
                 return "its values have no usual weights; give --event and --weight to use it"
             return "it does not describe the item"
@@ -270,7 +302,9 @@ def _id_feature(column: Profile, role: str) -> Feature:
 def _may_be_id(column: Profile) -> bool:
     if column.is_typed_list or column.is_nested or len(column.values) < 2:
         return False
-    return column.numbers is None or not (np.nan_to_num(column.numbers) % 1).any()
+    if column.numbers is None:
+        return not all(map(_TIME_OF_DAY.fullmatch, column.values[:20]))
+    return not (np.nan_to_num(column.numbers) % 1).any()
 
 
 def _best_named(columns: Sequence[Profile], groups: Sequence[frozenset[str]]) -> Profile | None:
@@ -288,14 +322,31 @@ def _best_named(columns: Sequence[Profile], groups: Sequence[frozenset[str]]) ->
     return None
 
 
-def _usual_weight(event_type: str) -> int | None:
+def _usual_weight(event_type: str) -> tuple[int, bool]:
+    """Return the weight that the name of an event type suggests, and whether the name is understood."""
     words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", event_type).lower())
-    return next((weight for weight, own in _WEIGHTS if not own.isdisjoint(words)), None)
+
+    def among(known: frozenset[str], prefix: str = "") -> set[str]:
+        pattern = re.compile(f"{prefix}({'|'.join(known)}){_ENDING}")
+        return {*filter(pattern.fullmatch, [*words, "".join(words)])}
+
+    known = _NEUTRAL.union(*(own for _, own in _WEIGHTS))
+    weight = 0 if among(known, "un") else next((w for w, own in _WEIGHTS if among(own)), None)
+    if weight is None:
+        return 1, False
+    return (weight, True) if weight <= 1 or among(known) >= {*words} else (0, False)
 
 
 def _as_strings(lists: Profile) -> Profile:
     strings = [str(one) if one else None for one in lists.column.to_pylist()]
     return Profile(lists.name, pa.array(strings, pa.string()))
+
+
+def _is_price(column: Profile, item: Profile) -> bool:
+    """Return whether a column holds the items' changing prices, as opposed to the totals of orders."""
+    if "price" not in column.words or column.numbers is None:
+        return False
+    return effect(item.codes[column.present], ranks(column.numbers[column.present]))[0] > 0.5
 
 
 def _agreement(column: Profile, item: Profile) -> float:

@@ -87,6 +87,52 @@ def test_types_of_events_get_weights(tmp_path):
     assert "event" not in drafted(tmp_path, {"event_type": TYPES}, event="none").sections["model"]
 
 
+def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
+    usual = {"Order Completed": 5, "Product Added to Wishlist": 3, "Order Refunded": 0}
+    usual |= {"order_declined": 0, "unsaved": 0, "disliked": -1, "thumbs_down": -1}
+    columns = {"event": np.resize([*usual], N), "Menge": np.resize([1, 2, 12, 30, 7, -2], N)}
+    draft = drafted(tmp_path, columns, model="recommender")
+    assert draft.sections["model"]["weights"] == usual
+    assert "weight 0: order_declined; give --weight" in draft.notes[0]
+    assert "Menge is negative in 100" in draft.notes[1]
+
+
+def test_the_fields_of_an_order_are_no_attributes_if_most_users_are_missing(tmp_path):
+    columns = {"user": pa.array(USERS, mask=USERS % 3 > 0), "total_price": USERS * 1.5}
+    columns["city"] = [f"c{one % 4}" for one in USERS]
+    draft = drafted(tmp_path, columns, model="recommender")
+    assert {*kinds(draft)} == {"user", "item"}
+    assert "--guest" in draft.notes[0]
+
+
+def test_a_time_of_day_is_no_id(tmp_path):
+    lines = (f"2024-03-{1 + n // 99:02},9:{n % 60:02}:00,{n // 3},i{n % 7}\n" for n in range(N))
+    (tmp_path / "log.csv").write_text("".join(lines))
+    draft, _ = checked(tmp_path / "log.csv")
+    assert (draft.sections["model"]["user"], draft.item) == ("c3", "c4")
+    assert "c1 has no time of day" in draft.notes[1]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        lambda n: f"i{n % 30},i{n % 29}",
+        lambda n: f"{n % 30},{n % 29}" + ",77" * (n % 4 == 3),
+        lambda n: f"a{n % 20},b{n % 50},c{n % 70}",
+    ],
+)
+def test_baskets_and_unclear_columns_need_options(tmp_path, line):
+    (tmp_path / "log.csv").write_text("\n".join(map(line, range(N))))
+    with pytest.raises(InitError, match="give --user and --item"):
+        checked(tmp_path / "log.csv")
+
+
+@pytest.mark.parametrize("name", ["time", "created", "event_time"])
+def test_serial_dates_are_read_under_any_name_of_a_time(tmp_path, name):
+    draft = drafted(tmp_path, {"ts": None, name: 46_000 - np.arange(N) / 7})
+    assert draft.sections["event_time"] == {"column": name, "unit": "excel"}
+
+
 def test_returns_to_an_item_are_repeats_but_reloads_are_not(tmp_path):
     reloads = {"user": USERS[np.arange(N) // 2], "item": ITEMS[np.arange(N) // 2]}
     assert not drafted(tmp_path, reloads).sections["model"]["repeats"]
