@@ -16,6 +16,7 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import TrilithError
 from trilith.base.interrupts import deferred_interrupts
+from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.tools.inline import saving
 from trilith.tools.inline.choices import InlineChooser
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 # Features are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 
+_NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
+
 
 class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
@@ -46,6 +49,7 @@ class Fitted:
         self.keys, self.job, self.engine = keys, job, engine
         self.label = engine.plan.examples.label.columns[0]
         self._single: SingleRecords | None = None
+        self.single_calls, self._warned = 0, set[str | None]()
         # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
         self._unfinished: tuple[str, str, int] | None = None
 
@@ -94,6 +98,9 @@ class Fitted:
                 contradicted = set()
         if contradicted:
             guesses.report(contradicted)
+        fitted.single_calls += 1
+        if fitted.single_calls.bit_count() == 1:
+            fitted.check_metrics(ignores_delay=fitted.engine.plan.train.delay is not None)
         fitted.single.learn(record)
         if records is not None:
             records.append(deepcopy(record))
@@ -114,6 +121,13 @@ class Fitted:
                 fitted.single.learn(one)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
+
+    def check_metrics(self, *, ignores_delay: bool = False) -> None:
+        """Warn once of each cause of unreliable metrics."""
+        cause = _NO_DELAY if ignores_delay else unreliable(self.flushed().ledger.metrics)
+        if cause and cause not in self._warned:
+            self._warned.add(cause)
+            warn(f"the metrics are unreliable: {cause}")
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
@@ -167,7 +181,7 @@ class Fitted:
         for note in plan.data_notes(source) if is_first and plan.data_notes else ():
             warn(note)
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
-        retimed = ledger.retimed
+        retimed, began_us = ledger.retimed, engine.event_ts_us
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
 
             def between_batches() -> None:
@@ -178,6 +192,8 @@ class Fitted:
         for reason, count in ledger.quarantine.reasons.items():
             if new := count - reasons.get(reason, 0):
                 warn(f"{new:,} records were skipped: {reason}")
+        delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
+        self.check_metrics(ignores_delay=0 < engine.event_ts_us - began_us < delay_us)
         if new := ledger.retimed - retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
         if new := ledger.late - late:

@@ -465,6 +465,8 @@ class Model:
 
     def _outcome(self, wanted: str) -> dict[str, Any]:
         engine = self._engine(wanted)
+        if self._fitted is not None and self._fitted.single_calls:
+            self._fitted.check_metrics()
         return outcome(engine.plan.name, engine.progress(), engine.ledger.metrics, None)
 
     def _opened(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:

@@ -27,6 +27,7 @@ def test_progressive_validation_of_a_pipeline():
     assert evaluate.progressive_val_score(datasets.Phishing(), pipeline, metrics.F1()).get() > 0.85
 
 
+@pytest.mark.filterwarnings("ignore:the metrics are unreliable")  # the last label predicts better
 def test_progressive_validation_of_a_regressor():
     pipeline = compose.Discard("ordinal_date") | Regressor()
     error = evaluate.progressive_val_score(datasets.TrumpApproval(), pipeline, metrics.MAE())

@@ -1,0 +1,31 @@
+"""A Model warns once if its metrics are inflated."""
+
+import pytest
+
+import trilith
+from tests.e2e.test_label_delay import clicks
+from tests.properties.test_no_interface_succeeds_on_random_labels import noise
+
+pytestmark = pytest.mark.system
+
+
+def test_overlapping_tables_warn_once():
+    table = noise("random").drop_columns("w")
+    model = trilith.Model(label="click").fit(table)
+    with pytest.warns(trilith.DataWarning, match="already trained on"):
+        model.partial_fit(table[100:])
+    model.partial_fit(table[200:])
+
+
+def test_sorted_single_records_warn():
+    model, records = trilith.Model(label="click"), noise("sorted").drop_columns("w").to_pylist()
+    with pytest.warns(trilith.DataWarning, match="shuffle"):
+        list(map(model.learn_one, records))
+
+
+def test_a_table_that_is_shorter_than_the_delay_warns():
+    log = clicks(600).drop_columns("known")
+    model = trilith.Model(label="click", time="ts", delay="5m").fit(log[:300])
+    model.partial_fit(log[300:590])
+    with pytest.warns(trilith.DataWarning, match="delay ends with each call"):
+        model.partial_fit(log[590:])
