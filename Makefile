@@ -38,7 +38,7 @@ help:
 	@echo "make wheel        Build dist/*.whl for installation on cluster machines"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
 	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"
-	@echo "make clean        Remove .venv, caches and runs"
+	@echo "make clean        Remove .venv, caches and builds"
 
 $(INSTALLED): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Trilith needs Python 3.11 or newer; set PYTHON=")'
@@ -140,5 +140,5 @@ smoke: $(INSTALLED)
 	scripts/smoke.sh $(BIN)/python
 
 clean:
-	rm -rf $(VENV) runs build dist trilith/built.json .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) runs/site build dist trilith/built.json .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from trilith.cli.exit_codes import exit_codes
+from trilith.cli.output_files import check_not_input, write_output
 
 if TYPE_CHECKING:
     from trilith.tools.init.drafter import Draft
@@ -196,6 +197,8 @@ def init(
             raise InitError(f"{output} already exists; give --force to overwrite it, or --output")
         if output.exists() and Path(data).exists() and output.samefile(data):
             raise InitError("--output is the data file; choose another name")
+        if output.exists():
+            check_not_input(output, Path(), data)
         with console(stderr=True).status("profiling the data", spinner="line"):
             draft = draft_job(data, options)
         name = name or job_text.job_name(data, output.parent, online=online)
@@ -209,9 +212,7 @@ def init(
         text = job_text.job_text(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve(job, source=NoSource())
-        output.parent.mkdir(parents=True, exist_ok=True)
-        with output.open("w" if force else "x", encoding="utf-8") as file:
-            file.write(text)
+        write_output(output, text)
     notes = list(draft.notes)
     store = job_text.store_of(name)
     if (output.parent / store).exists():

@@ -9,8 +9,8 @@ from rich.table import Table
 from rich.text import Text
 
 from trilith.base import formatting
+from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
-from trilith.cluster.errors import RunError
 from trilith.cluster.loop_figures import loop_figures
 from trilith.cluster.verdict import (
     HEADINGS,
@@ -48,16 +48,7 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
     for notice in filter(None, map(found.get, ("served_notice", "freshness_verdict"))):
         screen.print(notice, soft_wrap=True, highlight=False, markup=False)
     if json_file is not None:
-        write_json(json_file, found)
-
-
-def write_json(file: Path, found: dict[str, Any]) -> None:
-    text = json.dumps(found, indent=2, allow_nan=False) + "\n"
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise RunError(f"{file} could not be written: {error.strerror}") from error
+        write_output(json_file, json.dumps(found, indent=2, allow_nan=False) + "\n")
 
 
 def outcome_table(found: dict[str, Any]) -> Table:

@@ -8,7 +8,7 @@ shift
 [ $# -gt 0 ] || set -- lowest-direct highest
 cd "$(dirname "$0")/.."
 root=$PWD
-release=499ec90
+release=cf08d55
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$python" -m uv --quiet "$@"; }

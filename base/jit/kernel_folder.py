@@ -94,7 +94,12 @@ class WritableKernelFolder(KernelFolder):
             path.mkdir(parents=True, exist_ok=True)
             if not any(path.iterdir()) and path.stat().st_uid == os.getuid():
                 path.chmod(path.stat().st_mode | 0o055)
-            if not (path / _CONTENTS).exists() or (path / _CONTENTS).read_bytes() != contents:
+            found = (path / _CONTENTS).read_bytes() if (path / _CONTENTS).exists() else b""
+            if found and b'"made_with"' not in found and not self.files():
+                raise KernelFolderError(
+                    f"Trilith did not write {path / _CONTENTS}; use another folder"
+                )
+            if found != contents:
                 for file in self.files():
                     file.unlink()
             write_atomically(path / _CONTENTS, contents)

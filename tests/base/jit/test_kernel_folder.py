@@ -140,6 +140,13 @@ def test_filling_again_keeps_what_fits_and_what_is_not_ours(folder) -> None:
     assert {one.name for one in folder.iterdir()} == {"kernels.json", "own.kernel"}
 
 
+def test_a_foreign_list_of_kernels_is_not_replaced(tmp_path) -> None:
+    (tmp_path / "kernels.json").write_text("[]")
+    with pytest.raises(KernelFolderError, match="did not write"):
+        WritableKernelFolder(tmp_path, native_target())
+    assert (tmp_path / "kernels.json").read_text() == "[]"
+
+
 def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> None:
     filling = WritableKernelFolder(tmp_path, portable_target())
     kernel_folder.fill(filling)
