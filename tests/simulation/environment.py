@@ -87,7 +87,7 @@ def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None
     )
     _substitute(patch, clock, "time", time)
     _substitute(patch, LeaseHolder, "of_this_process", holder)
-    _substitute(patch, priority, "_give_way", lambda _: None)
+    _substitute(patch, priority, "lower_priority", lambda _: None)
     _substitute(patch, threading.Thread, "start", reject)
     _substitute(patch, threading.Condition, "wait", reject)
     logger = logging.getLogger("trilith")
