@@ -17,8 +17,10 @@ _MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 def mixed(keys: U64, salts: U64 | Int) -> U64:
     """Hash each (key, salt) pair with SplitMix64, like ingest.kernels.draws.mixed."""
     z = keys + _WEYL * (np.atleast_1d(salts).astype(np.uint64) + np.uint64(1))
-    z = (z ^ (z >> np.uint64(30))) * _MULTIPLIER_1
-    z = (z ^ (z >> np.uint64(27))) * _MULTIPLIER_2
+    z ^= z >> np.uint64(30)
+    z *= _MULTIPLIER_1
+    z ^= z >> np.uint64(27)
+    z *= _MULTIPLIER_2
     hashes: U64 = z ^ (z >> np.uint64(31))
     return hashes
 

@@ -318,7 +318,7 @@ def _name_in_any_order(table: pa.Table) -> str | None:
             own = np.asarray(column, np.float64).view(np.uint64)
         else:
             own = column_fids(np.uint64(0), identifiers(column)[0], USUAL_MISSING)
-        hashes = mixed(mixed(hashes, 0), own)
+        hashes = mixed(hashes, own)
     is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
     return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
 

@@ -172,15 +172,15 @@ class Model:
             warn(f"{len(rejected):,} rows cannot be predicted and get NaN; row {row}: {reason}")
         return values if values.shape[1] > 1 else values[:, 0]
 
-    @_locked
     def predict_one(self, x: Mapping[str, Any]) -> Any:
         """Return one record's prediction as a float, or a dict by label for a multi-task model.
 
         A missing key is a missing value. Raises RecordsError if a value is invalid.
         """
         self._check_predicts()
-        fitted = self._fitted or self._new_for([_record(x)])
-        found = fitted.single.predict(_record(x))
+        with self._lock:  # @_locked would add a measurable call
+            fitted = self._fitted or self._new_for([_record(x)])
+            found = fitted.single.predict(_record(x))
         heads = fitted.engine.plan.examples.label.loss.heads
         return dict(zip(heads, found, strict=True)) if heads else found[0]
 
@@ -288,17 +288,17 @@ class Model:
         with one_blas_thread():
             return recommender.recommend(request)
 
-    @_locked
     def learn_one(self, x: Mapping[str, Any], y: Any = None) -> None:
         """Train on one record. `y` is its label, or a dict of labels, unless `x` has them.
 
         Raises RecordsError if a value is invalid, and then leaves the model unchanged.
         """
         self._check_label(y)
-        fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
-        if y is not None:
-            record.update(y if isinstance(y, dict) else {fitted.label: y})
-        self._fitted = fitted.after(record)
+        with self._lock:
+            fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
+            if y is not None:
+                record.update(y if isinstance(y, dict) else {fitted.label: y})
+            self._fitted = fitted.after(record)
 
     @property
     @_locked

@@ -107,7 +107,10 @@ def add_running_rate(
             rate = rate / 8 if k < 15 else 0.0
         gain = loss - own
         sums[0] += 1
-        for k, x in enumerate(
-            (1.0, weight, loss, own, weight * gain**2, error, (label - mean) ** 2)
-        ):
-            sums[k + 1] += weight * x
+        sums[1] += weight
+        sums[2] += weight * weight
+        sums[3] += weight * loss
+        sums[4] += weight * own
+        sums[5] += (weight * gain) ** 2
+        sums[6] += weight * error
+        sums[7] += weight * (label - mean) ** 2

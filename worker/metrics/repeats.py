@@ -25,7 +25,10 @@ def row_hashes(batch: Batch, *, is_timed: bool) -> U64:
             words.append(np.diff(sums[column.offsets]))
     n, numbers = len(words), batch.dense.view(np.uint32)
     factors = mixed(np.arange(n + numbers.shape[1], dtype=np.uint64), 0) | np.uint64(1)
-    return factors[:n] @ np.array(words, np.uint64) + numbers @ factors[n:]
+    hashes: U64 = np.einsum("ij,j->i", numbers, factors[n:])
+    for word, factor in zip(words, factors, strict=False):
+        hashes += word * factor
+    return hashes
 
 
 class Repeats:
@@ -40,7 +43,8 @@ class Repeats:
         hashes = mixed(hashes, (labels + (labels == 0)).view(np.uint32).astype(np.uint64))
         for at, (known, _) in enumerate(self._samples):
             own = hashes[((labels != 0) == at) & (len(known) < _SAMPLED or hashes <= known[-1])]
-            self._count(at, np.stack([own, np.ones_like(own)]))
+            if len(own):
+                self._count(at, np.stack([own, np.ones_like(own)]))
 
     def merge(self, other: Self) -> None:
         for at, sample in enumerate(other._samples):
@@ -48,9 +52,11 @@ class Repeats:
 
     def _count(self, at: int, more: U64) -> None:
         hashes, counts = np.hstack([self._samples[at], more])
-        distinct, rows = np.unique(hashes, return_inverse=True)
-        counts = np.bincount(rows, counts).astype(np.uint64)
-        self._samples[at] = np.stack([distinct[:_SAMPLED], counts[:_SAMPLED]])
+        order = hashes.argsort(kind="stable")  # fast, because most hashes are sorted already
+        hashes = hashes[order]
+        starts = np.flatnonzero(np.diff(hashes, prepend=~hashes[:1]))
+        sums = np.add.reduceat(counts[order], starts)
+        self._samples[at] = np.stack([hashes[starts[:_SAMPLED]], sums[:_SAMPLED]])
 
     def has_copies(self) -> bool:
         """Return whether the rows of the rarer class repeat more regularly than independent events do."""
