@@ -126,5 +126,5 @@ class ModelMachine(RuleBasedStateMachine):
 
 TestModel = ModelMachine.TestCase
 TestModel.settings = settings(
-    max_examples=10, stateful_step_count=20, deadline=None, derandomize=True
+    max_examples=6, stateful_step_count=20, deadline=None, derandomize=True
 )

@@ -193,7 +193,8 @@ class Fitted:
             if new := count - reasons.get(reason, 0):
                 warn(f"{new:,} records were skipped: {reason}")
         delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
-        self.check_metrics(ignores_delay=0 < engine.event_ts_us - began_us < delay_us)
+        is_short = 0 < engine.event_ts_us - began_us < delay_us
+        self.check_metrics(ignores_delay=is_short and not is_repeated)
         if new := ledger.retimed - retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
         if new := ledger.late - late:
