@@ -179,3 +179,11 @@ def test_the_guide_averages_and_restores_a_distributed_checkpoint(tmp_path, monk
         exec(code.split("```")[0], names)  # noqa: S102
     resumed.load_state_dict(names["state"])
     assert torch.equal(resumed(["a", "b"]), names["averaged"](["a", "b"]))
+
+
+def test_a_missing_private_api_is_named(monkeypatch):
+    from trilith.torch import torch_private
+
+    monkeypatch.delattr(torch._C, "DisableTorchFunctionSubclass")
+    with pytest.raises(ImportError, match="DisableTorchFunctionSubclass"):
+        torch_private.check()

@@ -17,6 +17,7 @@ from trilith.ps.gradients import check_gradient
 from trilith.ps.table.arrays import for_kernel
 from trilith.torch.hinted import Total, merged, summed
 from trilith.torch.optimizers import matching_optimizer, usable_rate
+from trilith.torch.torch_private import as_plain_tensors, clear_grad, pre_hooks, was_modified
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -84,7 +85,7 @@ class Accumulator:
         return tensor
 
     def check_copies(self) -> None:
-        if self.copies is not None and self.copies._version:  # noqa: SLF001
+        if self.copies is not None and was_modified(self.copies):
             self.copies = None
             raise unsupported("the earlier in-place change to its state_dict() or to a view")
 
@@ -112,8 +113,9 @@ class Accumulator:
 
     def accumulate(self, handle: torch.Tensor) -> None:
         """Add the finished backward pass to the gradient, and drop autograd's scalar."""
-        with torch._C.DisableTorchFunctionSubclass():  # noqa: SLF001
-            device, handle._grad = handle.device, None  # noqa: SLF001
+        with as_plain_tensors():
+            device = handle.device
+            clear_grad(handle)
         self._read_grad()
         lookups = [one for one in self._finished if one is not None]
         self._dropped_in_eval |= len(lookups) < len(self._finished)
@@ -243,7 +245,7 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
     global _optimizer_steps  # noqa: PLW0603
     _optimizer_steps += 1
     if _tables(optimizer) and not _steps_in_base_class(optimizer.__class__):
-        hooks = optimizer._optimizer_step_pre_hooks  # noqa: SLF001
+        hooks = pre_hooks(optimizer)
         hooks[__name__] = hooks.pop(__name__, _before_step)
 
 

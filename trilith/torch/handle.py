@@ -5,9 +5,9 @@ import warnings
 from typing import Any
 
 import torch
-from torch._C import DisableTorchFunctionSubclass
 
 from trilith.torch.gradients import Accumulator, unsupported
+from trilith.torch.torch_private import as_plain_tensors
 
 _IGNORES_VALUES = re.compile(
     r"__(get|set|repr|format|dir|hash|len)__|_?(is|has|new|register)_.*|.*(_like|storage|size)"
@@ -41,7 +41,7 @@ class Handle(torch.nn.Parameter):
             for pair in zip(*args[:2], strict=True):
                 getattr(torch.Tensor, name.removeprefix("_foreach_"))(*pair, *args[2:], **kwargs)
             return args[0]
-        with DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             if _IGNORES_VALUES.fullmatch(name):
                 return func(*args, **kwargs)
             first, *rest = list(args) + list(kwargs.values())

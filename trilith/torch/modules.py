@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Literal, Never, Self
 import numpy as np
 import torch
 from torch import nn
-from torch._C import DisableTorchFunctionSubclass
 from torch.nn import functional
 
 from trilith.base.errors import PsError, SpecError
@@ -20,6 +19,7 @@ from trilith.torch.handle import bind
 from trilith.torch.ids import common_type, parse_ids
 from trilith.torch.optimizers import named_optimizer
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
+from trilith.torch.torch_private import as_plain_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -89,7 +89,7 @@ class _TableModule(nn.Module):
         bind(self.handle, self._accumulator)
 
     def _apply(self, fn: Any, recurse: bool = True) -> Self:
-        with DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         bind(self.handle, self._accumulator)
         return self
@@ -206,7 +206,7 @@ class _TableModule(nn.Module):
         if getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported("replacing its parameter")
         rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
-        with DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             if not handle.is_cpu or handle.dtype != torch.float32:
                 rows = rows.to(handle.device, handle.dtype)
             if not (handle.requires_grad and torch.is_grad_enabled()):
@@ -219,7 +219,7 @@ class _TableModule(nn.Module):
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         self._accumulator.warn_if_never_stepped()
         self._accumulator.check_copies()
-        with DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             super()._save_to_state_dict(destination, prefix, keep_vars)
         for key, array in self._storage.state().items():
             destination[prefix + key] = self._accumulator.watched(torch.from_numpy(array))
@@ -228,7 +228,7 @@ class _TableModule(nn.Module):
         _, _, missing_keys, _, error_msgs = rest
         own = [prefix + key for key in STATE_KEYS]
         others = {key: value for key, value in state_dict.items() if key not in own}
-        with DisableTorchFunctionSubclass():
+        with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
         bind(self.handle, self._accumulator)
         self._accumulator.copies = None
