@@ -130,6 +130,7 @@ def test_ids_that_floats_have_rounded_are_reported(ids, tmp_path):
         (model.fit, tmp_path / "a.parquet"),
         (model.fit, table),
         (model.predict, table),
+        (model.learn_one, table.to_pylist()[0] | {"item": 2.0**60}),
     ):
         with warns("item has floats too large"):
             call(data)

@@ -7,6 +7,8 @@ from copy import deepcopy
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+import pyarrow as pa
+
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.inferred_features import Guesses
@@ -18,6 +20,7 @@ from trilith.base.errors import TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
+from trilith.job.data_notes.ids import rounded_ids
 from trilith.tools.inline import saving
 from trilith.tools.inline.choices import InlineChooser
 from trilith.tools.inline.recommendations import InlineRecommender
@@ -99,8 +102,12 @@ class Fitted:
         if contradicted:
             guesses.report(contradicted)
         fitted.single_calls += 1
-        if fitted.single_calls.bit_count() == 1:
-            fitted.check_metrics(ignores_delay=fitted.engine.plan.train.delay is not None)
+        if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
+            plan = fitted.engine.plan
+            fitted.check_metrics(ignores_delay=plan.train.delay is not None)
+            floats = {name: [one] for name, one in record.items() if isinstance(one, float)}
+            for note in rounded_ids(plan.examples.features, pa.table(floats)):
+                warn(note)
         fitted.single.learn(record)
         if records is not None:
             records.append(deepcopy(record))
