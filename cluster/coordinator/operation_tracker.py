@@ -21,6 +21,7 @@ _POLL_S = 0.1
 _ENDED_S = 20.0
 # Shorter waits are not logged.
 _NOTIFY_AFTER_S = 2.0
+_STOPPING = "the job is stopping"
 
 
 class WaitReporter:
@@ -107,6 +108,7 @@ class Operations:
         self._in_flight: list[RunningOperation] = []
         self._holder: RunningOperation | None = None
         self._state: str | None = None
+        self._is_stopping = False
 
     @property
     def state(self) -> str | None:
@@ -128,6 +130,8 @@ class Operations:
             for other in self._in_flight:
                 if is_single and other.kind == one.kind:
                     raise _rejected(other, name)
+            if self._is_stopping:
+                one.cancel(_STOPPING)  # it must not change the job after the last checkpoint
             self._in_flight.append(one)
         try:
             yield one
@@ -138,12 +142,13 @@ class Operations:
 
     @contextmanager
     def last(self, name: str) -> Iterator[RunningOperation]:
-        """Register the job's shutdown, which cancels all waiting operations and cannot be canceled itself."""
+        """Register the job's shutdown, which cancels all waiting and later operations, and cannot be canceled."""
         one = RunningOperation(name, self._clock, self._notify)
         one.changes()
         with self._changing:
+            self._is_stopping = True
             for other in self._in_flight:
-                other.cancel("the job is stopping")
+                other.cancel(_STOPPING)
             self._in_flight.append(one)
         try:
             yield one

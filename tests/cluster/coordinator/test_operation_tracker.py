@@ -8,6 +8,7 @@ import pytest
 
 from tests.cluster.coordinator.world import NEVER_S, TIMEOUT_S
 from tests.simulation.threads import Event, ThreadPoolExecutor
+from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, OperationCancelledError, SpecError
 from trilith.cluster.coordinator.operation_tracker import TURN_S, Operations
 from trilith.ps.store.serving_record import ModelSource, ServingRecord
@@ -250,3 +251,13 @@ def test_cancel_chooses_the_later_of_two_operations_with_one_name(scheduler: Sch
         assert operations.cancel("failover of shard 1").cancellable
         with pytest.raises(OperationCancelledError):
             second.result()
+
+
+def test_an_operation_that_arrives_during_a_stop_cannot_change_the_job() -> None:
+    operations = Operations(ManualClock(), lambda _: None)
+    with (
+        operations.last("stop"),
+        operations.begun("rollback") as late,
+        pytest.raises(OperationCancelledError, match="the job is stopping"),
+    ):
+        late.changes()
