@@ -187,6 +187,8 @@ class Site:
             now_us = self._began_us + round(
                 (self._clock.monotonic_s() - self._began_s) * self._speed * 1e6
             )
+            # On a busy machine, the demo may end late. The server rejects events from the future.
+            now_us = min(now_us, self._clock.now_us())
             try:
                 self._visit(now_us)
                 self._click(now_us)
