@@ -25,7 +25,11 @@ _INNER_KEYS = {
     "serve": ("recommend", "uncertainty", "random_share"),
     "guard": ("columns",),
 }
-_HOW_TO_TRAIN = {"quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"}
+# The keys of `train` and `serve` that suit any model.
+_HOW_TO_RUN = {
+    *("quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"),
+    "random_share",
+}
 
 
 def definition_of(job: LoadedJob) -> dict[str, Any]:
@@ -60,7 +64,7 @@ def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
     found = {}
     for name, value in keys.items():
         if isinstance(value, dict) and name in (*_INNER_KEYS, "train"):
-            own = _INNER_KEYS.get(name) or value.keys() - _HOW_TO_TRAIN
+            own = {*_INNER_KEYS.get(name, value)} - _HOW_TO_RUN
             if rest := {key: one for key, one in value.items() if key not in own}:
                 found[name] = rest
         elif name not in (*_WHOLE_KEYS, "base", "train", "serve"):
