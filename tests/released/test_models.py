@@ -31,7 +31,7 @@ def test_a_released_folder_opens_resumes_and_is_saved_again(name, archive, tmp_p
     model = trilith.load(folder)
     assert_matches(model_results(model, records), said[name]["saved"], name)
 
-    resumed = model_results(model.partial_fit(records[TRAINED:]), records)
+    resumed = model_results(model.partial_fit(records[TRAINED:], shuffle=False), records)
     assert_resumed(resumed, said[name])
     model.save(folder)
     verify(folder / "store")
@@ -49,7 +49,7 @@ def test_a_released_pickle_opens_whole_and_resumes(name, archive, tmp_path):
     model.save(tmp_path / "copy")
     assert learned(tmp_path / "copy", "job", "--digest")["digest"] == said[name]["digest"]
 
-    resumed = model_results(model.partial_fit(records[TRAINED:]), records)
+    resumed = model_results(model.partial_fit(records[TRAINED:], shuffle=False), records)
     assert_resumed(resumed, said[name])
     again = pickle.loads(pickle.dumps(model))  # noqa: S301
     assert_matches(model_results(again, records), resumed, name)
