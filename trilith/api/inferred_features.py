@@ -51,6 +51,7 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
     target = None if labels is None or lists else numbers_of(labels).values
     others: list[Keys] = [{**one, "name": None, "column": None} for one in entries if len(one) > 1]
     named = {*_strings_in([others, keys | dict.fromkeys(["features", "train", "source"])])}
+    counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
     found, notes = [], dict[str, list[str]]()
     for entry in entries:
         name = entry.get("column") or entry.get("name")
@@ -70,7 +71,8 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
                 continue
             is_fixed = is_used or bool(entry.keys() - {"name", "column"})
             guess, note = _kind(name, column, target, are_texts, is_fixed)
-            notes.setdefault(note, []).append(name)
+            if name not in counted:
+                notes.setdefault(note, []).append(name)
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})

@@ -136,14 +136,18 @@ class Model:
         return self
 
     @_locked
-    def partial_fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
+    def partial_fit(self, data: Any, y: Any = None, *, shuffle: bool | None = None) -> Self:
         """Train the model further, and return it.
 
         A table that the model has trained on before is trained on again, but does not count in the metrics.
         Of a file, only new records are read, as in a job.
 
         Unusable data leaves the model unchanged. After an interruption, repeat the call to finish it.
+
+        shuffle: See fit(). By default, only a bandit keeps the order, because a server trains it on feedback
+            in the order of arrival.
         """
+        shuffle = not self._given.get("bandit") if shuffle is None else shuffle
         if self._fitted is None:
             return self.fit(data, y, shuffle=shuffle)
         self._fitted.train(self._opened(data, y, self._keys, shuffle), is_first=False)
