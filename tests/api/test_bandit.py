@@ -44,6 +44,8 @@ def job_keys(**keys):
 
 
 @pytest.mark.parametrize("loss", ["logistic", "fake_negative_weighted"])
+# Fake negatives arrive before their positives, so these rows really are grouped by label.
+@pytest.mark.filterwarnings("ignore:.*the order of the rows predicts")
 def test_it_learns_a_numeric_context_from_its_own_choices(loss):
     model, rng = trilith.Model(label="click", bandit=BANDIT, loss=loss), np.random.default_rng(1)
     clicks = []
