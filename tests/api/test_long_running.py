@@ -92,6 +92,15 @@ def test_unusable_data_changes_nothing_even_after_usable_rows(kept, tmp_path, mo
     assert model.partial_fit(rest).digest() == whole.digest()
 
 
+def test_a_failed_call_does_not_silence_the_warnings_of_the_next(tmp_path):
+    pq.write_table(clicks(100), tmp_path / "a.parquet")
+    model = model_of().fit(tmp_path / "a.parquet")
+    with pytest.raises(trilith.UnusableDataError):
+        model.partial_fit(without_labels_from(clicks(100, seed=1), 0))
+    with pytest.warns(trilith.DataWarning, match="nothing was trained"):
+        model.partial_fit(tmp_path / "a.parquet")
+
+
 def test_threads_get_the_results_of_one_thread():
     model = model_of(features=[*IDS, "price"]).fit(clicks(500))
     records = clicks(3_000, seed=1).to_pylist()

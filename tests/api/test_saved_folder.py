@@ -65,6 +65,15 @@ def test_only_ids_that_save_wrote_are_read_or_deleted(model, tmp_path):
     assert [one.name for one in (tmp_path / "ids").iterdir()] == ["user.parquet"]
 
 
+def test_no_ids_are_deleted_from_a_folder_without_a_record(model, tmp_path):
+    model.save(tmp_path)
+    (tmp_path / "saved.json").unlink()
+    pq.write_table(pa.table({"id": ["mine"]}), tmp_path / "ids/user.parquet")
+    for _ in range(2):
+        model.save(tmp_path)
+    assert pq.read_table(tmp_path / "ids/user.parquet")["id"].to_pylist() == ["mine"]
+
+
 @pytest.mark.parametrize("which", ["same", "copy", "unrelated"])
 def test_training_by_a_job_is_kept_as_a_snapshot(which, model, tmp_path):
     model.save(tmp_path)

@@ -88,7 +88,7 @@ class Fitted:
             self._single.flush()
         return self.engine
 
-    def after(self, record: Keys) -> Fitted:
+    def learn_one(self, record: Keys) -> Fitted:
         """Train on a record. Return this model, or a retrained one if its first records show other features."""
         fitted, records, guesses = self, self._first_records, self.guesses
         contradicted = guesses.contradicted(record)
@@ -120,10 +120,8 @@ class Fitted:
         data = TableData([*trained, record], self._given, folder)
         if data.keys_with_kinds()["features"] != self.keys["features"]:
             fitted = Fitted.new(data, self._given, folder)
-            fitted.guesses.revisions, fitted.engine.stored = (
-                self.guesses.revisions,
-                self.engine.stored,
-            )
+            fitted.guesses.revisions = self.guesses.revisions
+            fitted.engine.stored = self.engine.stored
             for one in trained:
                 fitted.single.learn(one)
         fitted.guesses.names |= {*data.frame.names}
@@ -150,7 +148,7 @@ class Fitted:
             elif not is_first:
                 error.add_note(
                     f"The model has already trained on {engine.ledger.examples - examples:,} examples of "
-                    "this call. Repeat the call with the same data to train on the rest."
+                    "this call. Repeat the call with the same rows in the same order to train on the rest."
                 )
             raise
         self._unfinished = None
@@ -176,13 +174,14 @@ class Fitted:
             if is_first:
                 raise RecordsError("the data has no rows")
             return
-        is_repeated = self._unfinished is not None
+        unfinished, is_resumed = self._unfinished, False
         is_few = not is_first and rows is not None and rows < FEW_ROWS
         passes, records = plan.train.passes, engine.shards[0].trained.records
         self._first_records = None
         if isinstance(data, TableData):
             self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
             source, passes = self._table(data, f"-{records}" if is_few else "")
+            is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, plan)
         for note in plan.data_notes(source) if is_first and plan.data_notes else ():
@@ -201,13 +200,13 @@ class Fitted:
                 warn(f"{new:,} records were skipped: {reason}")
         delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
-        self.check_metrics(ignores_delay=is_short and not is_repeated)
+        self.check_metrics(ignores_delay=is_short and not is_resumed)
         if new := ledger.retimed - retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
         if new := ledger.late - late:
             how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
             warn(f"{new:,} examples are older than examples that were trained on before{how}")
-        if engine.shards[0].trained.records == records and not is_repeated:
+        if engine.shards[0].trained.records == records and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
                 "max_examples"

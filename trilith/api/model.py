@@ -302,7 +302,7 @@ class Model:
             fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
             if y is not None:
                 record.update(y if isinstance(y, dict) else {fitted.label: y})
-            self._fitted = fitted.after(record)
+            self._fitted = fitted.learn_one(record)
 
     @property
     @_locked

@@ -63,6 +63,8 @@ def save(
         for name, found in _hashes(folder, new.keys() - own.keys()).items():
             if found != new.pop(name):
                 raise _foreign(folder / name)
+        # Without a record, a user's file may only look like saved IDs, so none is deleted.
+        deletes = (folder / _RECORD).exists()
         if not earlier:
             file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
         if text != earlier or JOB in own:
@@ -81,7 +83,8 @@ def save(
                 (stage / name).replace(folder / name)
             # Modules stay, because an earlier checkpoint may need them.
             for name in [one for one in own if one not in new and one.startswith(f"{IDS}/")]:
-                (folder / name).unlink()
+                if deletes:
+                    (folder / name).unlink()
                 del own[name]
             (folder / IDS).mkdir(exist_ok=True)
             _record(folder, stage, (own | new).items())
