@@ -15,7 +15,7 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job.plan import Plan
-from trilith.job.train_section import TrainSection
+from trilith.job.schema.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.event_time import OffsetClock

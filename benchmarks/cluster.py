@@ -37,8 +37,8 @@ from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job import load_job
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
 from trilith.job.warmup import warm_up
 from trilith.ps.store.resume import ResumeSpec
 

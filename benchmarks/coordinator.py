@@ -44,7 +44,7 @@ from trilith.cluster.fleet.ray.names import NAMESPACE
 from trilith.cluster.fleet.ray.placement import coordinator_placement, reserve
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.cluster.status_page.history import EVERY_S
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.catalog import CheckpointCatalog

@@ -31,7 +31,7 @@ from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job import parse_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard import Shard

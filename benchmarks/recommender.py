@@ -28,6 +28,7 @@ import pyarrow.parquet as pq
 
 from benchmarks.harness import finish, median, medians, notify, parse_options, rss_bytes, seconds
 from benchmarks.served_job import serving
+from trilith.api.inline.engine import InlineEngine
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cluster.fleet.local.run import LocalRun
@@ -41,7 +42,6 @@ from trilith.ps.state.names import name_tables_in
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 from trilith.serving.replica.row_store import stores_of
-from trilith.tools.inline.engine import InlineEngine
 
 if TYPE_CHECKING:
     from collections.abc import Callable

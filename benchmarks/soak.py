@@ -49,7 +49,7 @@ from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.names import NAMESPACE, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError

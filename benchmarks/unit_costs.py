@@ -25,7 +25,7 @@ from benchmarks.harness import notify
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.job_processes import make_worker
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encode_block
 from trilith.ps.kernels import index

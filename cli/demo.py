@@ -15,8 +15,8 @@ from trilith.cli.report_file import REPORT_SIGNATURE
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.tools.demo.run import DemoResult
-    from trilith.tools.demo.summary import Number
+    from trilith.demo.run import DemoResult
+    from trilith.demo.summary import Number
 
 
 _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
@@ -57,10 +57,10 @@ def _demo(seconds: float, out: Path, *, plain: bool, quiet: bool) -> int:
     from trilith.cli.run_setup import compile_kernels
     from trilith.cli.signals import StopOnSignal
     from trilith.cli.terminal.console import console
-    from trilith.tools.demo.findings import exactly_once
-    from trilith.tools.demo.job import demo_plan
-    from trilith.tools.demo.run import run_demo
-    from trilith.tools.demo.summary import summarize
+    from trilith.demo.findings import exactly_once
+    from trilith.demo.job import demo_plan
+    from trilith.demo.run import run_demo
+    from trilith.demo.summary import summarize
 
     quarantine = out / "quarantine.jsonl"
     _check_folder(out)
@@ -113,7 +113,7 @@ def _check_folder(out: Path) -> None:
 def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
 
-    from trilith.tools.demo.page import demo_page
+    from trilith.demo.page import demo_page
     from trilith.tools.report import render_page
 
     write_output(out / "summary.json", json.dumps(summary, indent=2) + "\n")
@@ -134,7 +134,7 @@ def _findings_table(summary: Mapping[str, Number]) -> Any:
     from rich.table import Table
     from rich.text import Text
 
-    from trilith.tools.demo.findings import findings
+    from trilith.demo.findings import findings
 
     marks = {None: Text(""), True: Text("ok", "green"), False: Text("FAILED", "red")}
     table = Table(title="what the system did", title_justify="left", show_header=False, box=None)
@@ -149,7 +149,7 @@ def _findings_table(summary: Mapping[str, Number]) -> Any:
 def _next_steps() -> Any:
     from rich.table import Table
 
-    from trilith.tools.demo.findings import NEXT_STEPS
+    from trilith.demo.findings import NEXT_STEPS
 
     table = Table(title="what to try next", title_justify="left", show_header=False, box=None)
     table.add_column(style="bold", no_wrap=True)

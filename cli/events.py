@@ -136,7 +136,7 @@ def _lines(left_out: _LeftOut) -> Iterator[dict[str, Any]]:
 
 def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
-    from trilith.job.open_file import all_columns_reader
+    from trilith.job.opening.file import all_columns_reader
 
     for file in find_files(path):
         for chunk in all_columns_reader(file, kind).read(file, 0):

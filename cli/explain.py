@@ -122,9 +122,9 @@ def explain(
 
 def _plan(job_file: Path, store: str | None) -> Plan:
     from trilith.job import load_job
-    from trilith.job.open_source import NoSource
+    from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
-    from trilith.job.resolve_recommender import reject_recommender
+    from trilith.job.recipe.recommender import reject_recommender
 
     job = load_job(job_file)
     reject_recommender(job, "explain", "`trilith recommend` gives a reason for each item")

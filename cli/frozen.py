@@ -73,7 +73,7 @@ def serve_frozen(
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
     with served_job(job_file, http=options.http, replicas=replicas) as job:
-        from trilith.job.open_source import NoSource
+        from trilith.job.opening.source import NoSource
         from trilith.job.planner import resolve
 
         plan = resolve(job, source=NoSource(), store=store)

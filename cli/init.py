@@ -156,9 +156,9 @@ def init(
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url
     from trilith.cli.terminal.console import console
-    from trilith.job.job_file import parse_job
-    from trilith.job.open_source import NoSource
+    from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
+    from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
     from trilith.tools.init.draft import draft_job
     from trilith.tools.init.drafter import Options

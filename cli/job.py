@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from trilith.cluster.coordinator.recovery import FittedPlan
-    from trilith.job.data_facts import ColumnFacts, DataFacts
+    from trilith.job.data_notes.data_facts import ColumnFacts, DataFacts
     from trilith.job.plan import Plan
     from trilith.model.models.options import ModelOptions
 
@@ -59,11 +59,11 @@ def validate(
     from trilith.cli.terminal.console import console
     from trilith.cluster.coordinator.recovery import check_plan
     from trilith.job import load_job
-    from trilith.job.document import ErrorLocations
-    from trilith.job.open_join import awaits_first_events
-    from trilith.job.open_source import NoSource
+    from trilith.job.opening.feedback import check_feedback_path
+    from trilith.job.opening.join import awaits_first_events
+    from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
-    from trilith.job.resolve_streams import check_feedback_path
+    from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
 
     with exit_codes(str(job_file), as_json=as_json):
@@ -84,7 +84,7 @@ def validate(
         elif data:
             from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
-            from trilith.job.data_facts import data_facts
+            from trilith.job.data_notes.data_facts import data_facts
 
             opened = resolve(job)
             # The default spinner uses characters that an ASCII terminal lacks.

@@ -53,7 +53,7 @@ def join(
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.job import load_job
-    from trilith.job.open_join import open_join
+    from trilith.job.opening.join import open_join
 
     with (
         exit_codes(str(job_file)),

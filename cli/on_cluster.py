@@ -104,7 +104,7 @@ def shipped(
     numbers: Process counts, keyed by option name.
     """
     from trilith.cluster.fleet.ray.shipping import JobText
-    from trilith.job.resolve_runtime import ProcessCounts
+    from trilith.job.opening.runtime import ProcessCounts
 
     return JobText.read(
         job_file,

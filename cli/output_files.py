@@ -30,7 +30,7 @@ def is_foreign(file: Path, signature: str) -> bool:
 
 def check_outputs(job_file: Path, *outputs: Path | None) -> None:
     """Raise BadParameter if an output would replace another output, the job file or the job's data."""
-    from trilith.job.document import read_document
+    from trilith.job.schema.document import read_document
 
     files = [Path(os.path.realpath(one)) for one in outputs if one and one.parent != Path("/dev")]
     for file in files:
@@ -45,7 +45,7 @@ def check_outputs(job_file: Path, *outputs: Path | None) -> None:
 def check_not_input(file: Path, folder: Path, *inputs: str | None) -> None:
     """Raise BadParameter if a file is among the inputs: files, folders or patterns relative to `folder`."""
     from trilith.ingest.sources.files import would_find
-    from trilith.job.document import url_or_path
+    from trilith.job.schema.document import url_or_path
 
     for given in filter(None, inputs):
         path = url_or_path(str(given), folder).removeprefix("file://")

@@ -60,7 +60,7 @@ class PredictionsFile:
         if file is None:
             return
         from trilith.job import load_job
-        from trilith.job.resolve_recommender import reject_recommender
+        from trilith.job.recipe.recommender import reject_recommender
         from trilith.tools.scoring.progressive import ProgressivePredictions
 
         job = load_job(job_file)

@@ -12,7 +12,7 @@ import typer
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.job.reference import ReferenceKey, ReferenceSection
+    from trilith.job.schema.reference import ReferenceKey, ReferenceSection
 
 # Placeholders in key paths, and patterns for the optional names that users may type instead.
 _NAMES = {"[NAME]": r"(\[[^\]]*\])?", ".NAME": r"(\.[^.]+)?"}
@@ -41,8 +41,8 @@ def reference(
       trilith job reference ttl
     """
     from trilith.job import job_schema
-    from trilith.job.problems import did_you_mean
-    from trilith.job.reference import reference as parts_of
+    from trilith.job.schema.problems import did_you_mean
+    from trilith.job.schema.reference import reference as parts_of
 
     parts = parts_of(job_schema())
     lines = [*_found(parts, key or "")]

@@ -67,10 +67,10 @@ def served_job(
     `trains` is True if this process will also train.
     """
     from trilith.base.system import has_memory_files
-    from trilith.job.document import ErrorLocations, read_document
-    from trilith.job.job_file import checked_job
-    from trilith.job.resolve_runtime import serve_section
-    from trilith.job.resolve_serving import why_in_threads
+    from trilith.job.opening.runtime import serve_section
+    from trilith.job.opening.serving import why_in_threads
+    from trilith.job.schema.document import ErrorLocations, read_document
+    from trilith.job.schema.job_file import checked_job
     from trilith.serving.server.startup import starting
 
     document = read_document(job_file, os.environ)

@@ -97,7 +97,7 @@ def score(
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
-        from trilith.job.resolve_recommender import reject_recommender
+        from trilith.job.recipe.recommender import reject_recommender
 
         if out != "-" and Path(out).exists():
             check_outputs(job_file, Path(out))
@@ -121,7 +121,7 @@ def _check_options(
     *,
     as_json: bool,
 ) -> None:
-    from trilith.job.open_file import FORMATS
+    from trilith.job.opening.file import FORMATS
     from trilith.tools.scoring.prediction_file import STANDARD_OUTPUT, SUFFIXES
 
     if out != STANDARD_OUTPUT and Path(out).suffix not in SUFFIXES:
@@ -162,8 +162,8 @@ def _score(
 ) -> tuple[ScoreCounts, Prediction | None]:
     from trilith.base.clock import SystemClock
     from trilith.cli.terminal.console import console
-    from trilith.job.open_file import FileOfJob
-    from trilith.job.open_source import NoSource
+    from trilith.job.opening.file import FileOfJob
+    from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
     from trilith.tools.scoring.prediction_file import prediction_file
     from trilith.tools.scoring.records import ExampleReader

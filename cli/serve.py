@@ -170,7 +170,7 @@ def serve(
                 job, store=store, init_from=init_from, keep_going=keep_going, follow=True
             )
             from trilith.cli.serve_local import serve_locally
-            from trilith.job.resolve_serving import with_serving_process
+            from trilith.job.opening.serving import with_serving_process
 
             plan = with_serving_process(plan, job.settings)
             wanted = resume_spec(plan, from_epoch, reset)

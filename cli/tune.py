@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cli.reporter import Reporter
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.learner_server import LearnerServer
     from trilith.tools.compare.tuning import SearchTrial

@@ -10,7 +10,7 @@ import numpy as np
 
 from trilith.base.clock import SystemClock
 from trilith.job import parse_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.model.assemble import concatenated
 from trilith.model.batch import Batch, Inputs

@@ -22,8 +22,8 @@ from experiments.plots import curve, panels
 from experiments.streams import DAY_S, TIME, job_of, news, times_s
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.job_file import load_job
 from trilith.job.planner import resolve
+from trilith.job.schema.job_file import load_job
 
 MODELS: dict[str, dict[str, Any]] = {
     "logistic": {"model": {"kind": "logistic"}},

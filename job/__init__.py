@@ -1,15 +1,16 @@
 """The job file: its schema, its validation, and the plan that a run is built from.
 
 Interface: `load_job` and `parse_job` validate a job file, and `resolve` turns the result into a `plan.Plan`.
-`stream` opens a plan's data, and `warmup` compiles its kernels.
+The steps are `schema` (the keys), `recipe` (the model) and `opening` (data and services). `warmup` compiles a
+plan's kernels.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilith.job.job_file import LoadedJob, job_schema, load_job, parse_job
     from trilith.job.planner import resolve
+    from trilith.job.schema.job_file import LoadedJob, job_schema, load_job, parse_job
 else:
 
     def __getattr__(name: str) -> object:
@@ -17,7 +18,7 @@ else:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(
-            import_module(".planner" if name == "resolve" else ".job_file", __name__), name
+            import_module(".planner" if name == "resolve" else ".schema.job_file", __name__), name
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from trilith.job.operator_sections import ClusterSection
+from trilith.job.schema.operator_sections import ClusterSection
 from trilith.ps.buckets import specs_by_shard
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.events import Source
-    from trilith.job.operator_sections import AdminSection, StatusPageSection
-    from trilith.job.train_section import TrainSection
+    from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
+    from trilith.job.schema.train_section import TrainSection
     from trilith.model.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard import ShardSpec

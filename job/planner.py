@@ -7,38 +7,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.batch_growth import growth_of
 from trilith.job.data_notes.notes import data_notes
-from trilith.job.defaults import BY_EXAMPLE, Defaults
-from trilith.job.definition import definition_of
-from trilith.job.document import ErrorLocations
-from trilith.job.feature_slots import feature_slots
-from trilith.job.features import FidFeatureSection
-from trilith.job.open_events import events_section
-from trilith.job.open_join import join_spec, open_join, streams_folder
-from trilith.job.open_stages import check_stages, open_staged
-from trilith.job.plan import ModelPlan, Plan, source_columns
-from trilith.job.resolve_access import admin_section, status_page_section
-from trilith.job.resolve_base import bases_of
-from trilith.job.resolve_calibration import with_calibration
-from trilith.job.resolve_delay import delay_of, with_delay_checked
-from trilith.job.resolve_examples import (
-    event_time_of,
-    explode_of,
-    feature_spec,
-    has_clock,
-    label_of,
-    named_features,
-    unique_events,
-)
-from trilith.job.resolve_guard import column_checks, guard_of
-from trilith.job.resolve_negatives import check_negatives, sampling_of
-from trilith.job.resolve_recommender import (
-    check_recommender,
-    with_item_attributes,
-    with_recommender_tables,
-)
-from trilith.job.resolve_runtime import (
+from trilith.job.opening.access import admin_section, status_page_section
+from trilith.job.opening.base import bases_of
+from trilith.job.opening.events import events_section
+from trilith.job.opening.feedback import check_feedback_path
+from trilith.job.opening.guard import column_checks, guard_of
+from trilith.job.opening.join import join_spec, open_join, streams_folder
+from trilith.job.opening.runtime import (
     check_cluster,
     cluster_section,
     impressions_topic,
@@ -47,12 +23,36 @@ from trilith.job.resolve_runtime import (
     store_section,
     train_section,
 )
-from trilith.job.resolve_served import loop_of, served_scores
-from trilith.job.resolve_shards import shard_specs
-from trilith.job.resolve_state import with_enrichers, with_state_tables
-from trilith.job.resolve_statistics import slate_column_of, slate_columns, with_statistics
-from trilith.job.resolve_streams import check_feedback_path
-from trilith.job.slate_roles import first_records, shown_feature
+from trilith.job.opening.served import loop_of, served_scores
+from trilith.job.opening.stages import check_stages, open_staged
+from trilith.job.plan import ModelPlan, Plan, source_columns
+from trilith.job.recipe.batch_growth import growth_of
+from trilith.job.recipe.calibration import with_calibration
+from trilith.job.recipe.defaults import BY_EXAMPLE, Defaults
+from trilith.job.recipe.definition import definition_of
+from trilith.job.recipe.delay import delay_of, with_delay_checked
+from trilith.job.recipe.examples import (
+    event_time_of,
+    explode_of,
+    feature_spec,
+    has_clock,
+    label_of,
+    named_features,
+    unique_events,
+)
+from trilith.job.recipe.feature_slots import feature_slots
+from trilith.job.recipe.negatives import check_negatives, sampling_of
+from trilith.job.recipe.recommender import (
+    check_recommender,
+    with_item_attributes,
+    with_recommender_tables,
+)
+from trilith.job.recipe.shards import shard_specs
+from trilith.job.recipe.slate_roles import first_records, shown_feature
+from trilith.job.recipe.state import with_enrichers, with_state_tables
+from trilith.job.recipe.statistics import slate_column_of, slate_columns, with_statistics
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.features import FidFeatureSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
@@ -65,11 +65,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.ingest.stream.events import Source
-    from trilith.job.base_models import StoredBases
-    from trilith.job.job_file import LoadedJob
+    from trilith.job.opening.base_models import StoredBases
+    from trilith.job.opening.runtime import ProcessCounts
     from trilith.job.plan import TrainedModel
-    from trilith.job.resolve_runtime import ProcessCounts
-    from trilith.job.slate_roles import FirstRecords
+    from trilith.job.recipe.slate_roles import FirstRecords
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.model.served_scores import ServedScores
@@ -189,7 +189,7 @@ def resolve(
 
 
 def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
-    from trilith.job.followed_model import followed_model
+    from trilith.job.opening.followed_model import followed_model
 
     return followed_model(source, resolve, host)
 

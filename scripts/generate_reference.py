@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.job import job_schema
-from trilith.job.reference import reference
+from trilith.job.schema.reference import reference
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from trilith.job.reference import ReferenceKey, ReferenceSection
+    from trilith.job.schema.reference import ReferenceKey, ReferenceSection
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "job-file.md"
 _INTRODUCTION = """\

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoStoreError
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.job.checkpoint_model import read_model
+from trilith.job.opening.checkpoint_model import read_model
 from trilith.ps.store.names import LAST_GOOD
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.job.checkpoint_model import StoredModel
+    from trilith.job.opening.checkpoint_model import StoredModel
     from trilith.job.plan import Plan
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest

@@ -34,6 +34,18 @@ _TABLE = {
     ("cluster.fleet.ray", "ingest.sources"): "ray_data",
     ("cluster.job", "job"): "page_roles>slate_roles resolve>planner revealed>label_leakage",
     ("cluster.job.data_notes", "job.data_notes"): "glance>preview",
+    ("job", "job.schema"): "document job_columns>columns event_source events features job_file join live_sources operator_sections "
+    "parameters problems reference resolve_bandit>bandit section settings sources train_section",
+    ("job", "job.recipe"): "batch_growth defaults definition feature_slots slate_roles "
+    "resolve_calibration>calibration resolve_delay>delay resolve_examples>examples resolve_negatives>negatives "
+    "resolve_recommender>recommender resolve_shards>shards resolve_state>state resolve_statistics>statistics",
+    ("job", "job.opening"): "base_models checkpoint_model followed_model stream "
+    "resolve_streams>feedback open_events>events open_file>file open_join>join open_kafka>kafka open_reader>reader "
+    "open_source>source open_stages>stages resolve_access>access resolve_base>base resolve_guard>guard "
+    "resolve_runtime>runtime resolve_served>served resolve_serving>serving",
+    ("job", "job.data_notes"): "data_facts label_leakage",
+    ("tools", ""): "demo",
+    ("tools", "api"): "inline",
     ("model", "model"): "listed_texts>list_parsing written_numbers>formatted_numbers",
     ("model.kernels", "model.kernels"): "memories>sequences pages>slates tallies>counters",
     ("ps", "base"): "arrays attention>stopwatch clock errors fingerprint local_path log_format machine priority "
@@ -80,6 +92,8 @@ _MOVED = {
 }
 # This path is documented, so it is not deprecated.
 _KEPT = ("trilith.worker.events_service", "trilith.worker.events_service.client")
+# Pickled models name these modules, and users cannot change that.
+_PICKLED = ("trilith.tools.inline", "trilith.tools.inline.saving")
 
 
 def new_name(name: str) -> str | None:
@@ -87,7 +101,10 @@ def new_name(name: str) -> str | None:
     package = name
     while package and package not in _MOVED:
         package = package.rpartition(".")[0]
-    return _MOVED[package] + name.removeprefix(package) if package and name not in _KEPT else None
+    if not package or name in _KEPT:
+        return None
+    moved = _MOVED[package] + name.removeprefix(package)
+    return new_name(moved) or moved
 
 
 class MovedModules:
@@ -102,7 +119,8 @@ class MovedModules:
 
     def exec_module(self, module: ModuleType) -> None:
         old, new = module.__name__, str(new_name(module.__name__))
-        warnings.warn(f"{old} has moved to {new}", DeprecationWarning, stacklevel=2)
+        if old not in _PICKLED:
+            warnings.warn(f"{old} has moved to {new}", DeprecationWarning, stacklevel=2)
         sys.modules[old] = import_module(new)
 
 

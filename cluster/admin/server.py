@@ -12,7 +12,7 @@ from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.admin.service import MOST_OPERATIONS, AdminService
-from trilith.job.operator_sections import AdminSection
+from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from typing import Self

@@ -41,7 +41,7 @@ from trilith.cluster.coordinator.stream_state import (
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
-from trilith.job.resolve_delay import waiting_folder
+from trilith.job.recipe.delay import waiting_folder
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -74,7 +74,7 @@ class ClosedLoop:
             self._has_opened.wait(_OPEN_S)
         if plan.events is not None:
             from trilith.ingest.events_service.relay import publish_address
-            from trilith.job.open_events import open_events
+            from trilith.job.opening.events import open_events
 
             self._server = self._stack.enter_context(open_events(plan.events, self._clock))
             publish_address(plan.events, self._server.address)

@@ -12,8 +12,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.ingest.stream.events import ReadFailures
-from trilith.job.resolve_delay import waiting_folder
-from trilith.job.stream import open_stream as stream_of_plan
+from trilith.job.opening.stream import open_stream as stream_of_plan
+from trilith.job.recipe.delay import waiting_folder
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat_thread import WorkerIdentity

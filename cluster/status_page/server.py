@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.status_page.incidents import Incidents
     from trilith.cluster.status_page.snapshot import JobSnapshot
-    from trilith.job.operator_sections import StatusPageSection
+    from trilith.job.schema.operator_sections import StatusPageSection
     from trilith.serving.server.request_counts import RequestCounts
 
 logger = logging.getLogger(__name__)

@@ -6,20 +6,20 @@ import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.document import read_document
 from trilith.job.errors import JobFileError
-from trilith.job.job_file import checked_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.access import token_variables
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.resolve_access import token_variables
+from trilith.job.schema.document import read_document
+from trilith.job.schema.job_file import checked_job
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from trilith.job import LoadedJob
-    from trilith.job.document import Document, KeyPath
     from trilith.job.plan import Plan
+    from trilith.job.schema.document import Document, KeyPath
 
 _STAND_IN = "not-set-while-kernels-are-compiled"
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
-from trilith.job.document import ErrorLocations
-from trilith.job.resolve_delay import delay_of
+from trilith.job.recipe.delay import delay_of
+from trilith.job.schema.document import ErrorLocations
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 from trilith.model.recommender.events import EventWeights

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 from trilith.ingest.sources.unrelated_files import note_of
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
-from trilith.job.join import JoinSection
-from trilith.job.resolve_examples import is_unstable_sum, unstable_sum_warning
-from trilith.job.resolve_streams import missing_join
+from trilith.job.opening.feedback import missing_join
+from trilith.job.recipe.examples import is_unstable_sum, unstable_sum_warning
+from trilith.job.schema.join import JoinSection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.ingest.stream.events import Source
-    from trilith.job.job_file import LoadedJob
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assemble import ExampleSpec
 
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default

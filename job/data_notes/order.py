@@ -10,7 +10,7 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.event_times import timed
 from trilith.ingest.stream.events import close_stream
-from trilith.job.event_source import FilesSource
+from trilith.job.schema.event_source import FilesSource
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import title_of
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import PreviewableSource, close_stream
-from trilith.job.event_source import FilesSource
+from trilith.job.schema.event_source import FilesSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.ingest.stream.events import EventChunk, Source
-    from trilith.job.job_file import LoadedJob
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assemble import ExampleSpec
 
 

@@ -10,8 +10,8 @@ import numpy as np
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.stream.events import close_stream, row_text
-from trilith.job.event_source import FilesSource, unique_column
-from trilith.job.open_reader import reader_of
+from trilith.job.opening.reader import reader_of
+from trilith.job.schema.event_source import FilesSource, unique_column
 from trilith.model.event_time import OffsetClock
 from trilith.model.fids import column_fids, missing_fid
 from trilith.model.values import identifiers

@@ -12,7 +12,7 @@ import pytest
 import trilith
 from trilith.api.model_keys import job_of
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
 from trilith.model.lookup import LookupBuilder

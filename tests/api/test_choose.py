@@ -19,7 +19,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.ingest.errors import RecordsError
 from trilith.job import load_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.model.normalised import Normalised
 from trilith.serving.client import PredictClient

@@ -15,8 +15,8 @@ import pytest
 
 import trilith
 from tests.api.clicks import IDS, SETTINGS, clicks, model_of
+from trilith.api.inline import engine, past_tables
 from trilith.ps.progress import Progress
-from trilith.tools.inline import engine, past_tables
 
 pytestmark = pytest.mark.system
 

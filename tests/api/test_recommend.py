@@ -17,8 +17,8 @@ from tests.e2e.shop import stored
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.document import read_document
 from trilith.job.planner import resolve
+from trilith.job.schema.document import read_document
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
 from trilith.serving.errors import BadRequestError

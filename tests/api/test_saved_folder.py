@@ -10,8 +10,8 @@ import yaml
 
 import trilith
 from tests.api.clicks import clicks, model_of
+from trilith.api.inline import saving
 from trilith.job import load_job
-from trilith.tools.inline import saving
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("error::trilith.DataWarning")]
 

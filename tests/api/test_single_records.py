@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 import trilith
 from tests.api.clicks import BEGIN_S, IDS, SETTINGS, clicks, model_of
+from trilith.api.inline.plain_records import PlainRecords
 from trilith.ingest.events_service.python_records import values_column
 from trilith.model.fids import column_fids, identity_of
 from trilith.model.missing import USUAL
 from trilith.model.times import plain_time_us, times_of
 from trilith.model.values import identifiers
-from trilith.tools.inline.plain_records import PlainRecords
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 

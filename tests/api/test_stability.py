@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import trilith
 from trilith.base.errors import NonFiniteWeightsError
 from trilith.cli.app import app
-from trilith.job import resolve_examples
+from trilith.job.recipe import examples as resolve_examples
 from trilith.ps.shard import Shard
 from trilith.serving.errors import ServingError
 

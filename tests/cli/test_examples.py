@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from trilith.cli.app import app
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 
 pytestmark = pytest.mark.system
 

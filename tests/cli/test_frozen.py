@@ -14,7 +14,7 @@ from tests.e2e.processes import Process, start
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import MANIFESTS

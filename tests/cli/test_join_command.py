@@ -20,8 +20,8 @@ from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_join import open_join
-from trilith.job.open_source import NoSource
+from trilith.job.opening.join import open_join
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

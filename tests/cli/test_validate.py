@@ -14,7 +14,7 @@ from typer.testing import CliRunner, Result
 
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
-from trilith.job.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
+from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
 
 if TYPE_CHECKING:
     from pathlib import Path

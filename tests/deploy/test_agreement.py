@@ -14,9 +14,9 @@ from tests.deploy.recipes import DEPLOY, TOKENS, instructions, objects, of_pod
 from tests.ray_cluster import shipped_settings
 from trilith.cli.app import app
 from trilith.job import parse_job
-from trilith.job.open_source import NoSource
+from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
 
 # So long a stop waits for a store that is slow (docs/guides/operations.md).
 SAVING_S = 60

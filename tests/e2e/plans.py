@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.job.operator_sections import AdminSection
 from trilith.job.plan import Plan
-from trilith.job.train_section import TrainSection
+from trilith.job.schema.operator_sections import AdminSection
+from trilith.job.schema.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import (

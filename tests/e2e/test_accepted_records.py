@@ -23,7 +23,7 @@ from trilith.ingest.events_service.payload import columns_of
 from trilith.ingest.events_service.screening import check_stream, unusable_records
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.serving.errors import RequestRefusedError
 

@@ -13,8 +13,8 @@ import pytest
 from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock
 from trilith.job import load_job
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
-from trilith.job.stream import open_stream
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -28,10 +28,10 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import StagedSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.opening.source import NoSource
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
-from trilith.job.stream import open_stream
 from trilith.model.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
 from trilith.serving.replica.freshness import ShardVersion

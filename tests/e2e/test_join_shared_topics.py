@@ -28,7 +28,7 @@ from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.producer import TopicProducer
 from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 from trilith.job import load_job
-from trilith.job.open_join import open_join
+from trilith.job.opening.join import open_join
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

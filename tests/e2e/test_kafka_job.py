@@ -21,7 +21,7 @@ from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
-from trilith.job.resolve_delay import waiting_folder as waiting_folder_of
+from trilith.job.recipe.delay import waiting_folder as waiting_folder_of
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.ps.server.warmup import warm_up as warm_up_shard
 from trilith.serving.client import PredictClient

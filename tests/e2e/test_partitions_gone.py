@@ -11,8 +11,8 @@ from tests.e2e.plans import Job, plan_of
 from trilith.cluster.coordinator.stream_state import uneven_partitions
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
+from trilith.job.opening.stream import passes
 from trilith.job.planner import resolve
-from trilith.job.stream import passes
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.description import describe
 from trilith.ps.store.manifest import Manifest, ShardChain

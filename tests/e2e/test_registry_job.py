@@ -28,10 +28,10 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
 from trilith.job import load_job, parse_job
-from trilith.job.document import ErrorLocations
 from trilith.job.errors import JobFileError
-from trilith.job.open_kafka import open_producer
+from trilith.job.opening.kafka import open_producer
 from trilith.job.planner import resolve
+from trilith.job.schema.document import ErrorLocations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

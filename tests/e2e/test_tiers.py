@@ -16,9 +16,10 @@ from tests.e2e.tiers import WEEKLY, learn_base, newest_number, over_base, write_
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job import base_models, load_job
+from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.followed_model import followed_model
+from trilith.job.opening import base_models
+from trilith.job.opening.followed_model import followed_model
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
 from trilith.model.loss import sigmoid

@@ -18,7 +18,7 @@ from trilith.job import load_job, parse_job
 from trilith.job.data_notes import repeats
 from trilith.job.data_notes.preview import DataPreview
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
 

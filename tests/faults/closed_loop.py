@@ -18,17 +18,17 @@ from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.cluster.coordinator.stream_state import state_in
+from trilith.demo.job import JOB_TEXT
+from trilith.demo.site import ClickModel, Site
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import NOT
 from trilith.job import load_job
-from trilith.job.checkpoint_model import read_model
-from trilith.job.document import parse_document
+from trilith.job.opening.checkpoint_model import read_model
 from trilith.job.planner import resolve
+from trilith.job.schema.document import parse_document
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
-from trilith.tools.demo.job import JOB_TEXT
-from trilith.tools.demo.site import ClickModel, Site
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -23,7 +23,7 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.tools.demo.site import ClickModel
+    from trilith.demo.site import ClickModel
 
 
 ALL = "TRILITH_FAULTS" in os.environ

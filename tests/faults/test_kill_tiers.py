@@ -20,7 +20,7 @@ from trilith.model.tiers import TieredModel
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.job.base_models import StoredBase, StoredBases
+    from trilith.job.opening.base_models import StoredBase, StoredBases
     from trilith.job.plan import Plan
     from trilith.model.model import Model
 

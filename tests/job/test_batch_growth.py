@@ -7,9 +7,9 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.batch_growth import batch_sizes
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.recipe.batch_growth import batch_sizes
 
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 SLATES = {"metrics": {"impression": "user_id"}}

@@ -13,7 +13,7 @@ from trilith.ingest.errors import EventsStartError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_events import open_events
+from trilith.job.opening.events import open_events
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

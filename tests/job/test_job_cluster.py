@@ -14,10 +14,10 @@ from trilith.cli.app import app
 from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import cluster_facts
-from trilith.job.open_source import NoSource
-from trilith.job.operator_sections import ClusterSection, ResourcesSection, RolesSection
+from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

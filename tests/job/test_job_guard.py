@@ -10,7 +10,7 @@ from tests.cluster.recipes import run
 from tests.e2e.jobs import job_text, write_job
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

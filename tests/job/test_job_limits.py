@@ -11,7 +11,7 @@ from tests.e2e.jobs import job_text
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import store_facts
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 if TYPE_CHECKING:

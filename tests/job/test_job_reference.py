@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 
 from trilith.cli.app import app
 from trilith.job import job_schema
-from trilith.job.document import parse_document
-from trilith.job.reference import reference, written
-from trilith.job.settings import JobSettings
+from trilith.job.schema.document import parse_document
+from trilith.job.schema.reference import reference, written
+from trilith.job.schema.settings import JobSettings
 from trilith.ps.optimizers import OPTIMIZERS, optimizer_from_mapping
 
 if TYPE_CHECKING:

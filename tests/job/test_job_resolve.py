@@ -14,11 +14,11 @@ from trilith.base.errors import SpecError
 from trilith.base.section import duration_of
 from trilith.base.units import format_duration
 from trilith.job import load_job, parse_job
-from trilith.job.document import parse_document
 from trilith.job.errors import JobFileError
-from trilith.job.features import section_of
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
+from trilith.job.schema.document import parse_document
+from trilith.job.schema.features import section_of
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import (
     KINDS,

@@ -19,10 +19,10 @@ from trilith.cli.app import app
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import admin_facts, store_facts
-from trilith.job.open_source import NoSource
-from trilith.job.operator_sections import AdminSection
+from trilith.job.opening.source import NoSource
 from trilith.job.plan import spread
 from trilith.job.planner import resolve
+from trilith.job.schema.operator_sections import AdminSection
 from trilith.ps.buckets import even_shard_map
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 

@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.jobs import write_job
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 
 USER, ITEM, COOKIE = ({"name": name, "kind": "categorical"} for name in ("user", "item", "cookie"))

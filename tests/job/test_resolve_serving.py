@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.jobs import TORCH, job_text
 from trilith.job import parse_job
-from trilith.job.resolve_serving import why_in_threads
+from trilith.job.opening.serving import why_in_threads
 
 
 def why(**changes):

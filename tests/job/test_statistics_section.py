@@ -15,7 +15,7 @@ from tests.e2e.test_closed_loop import LOOP
 from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.store.description import describe

@@ -5,6 +5,7 @@ import importlib.util
 import pickle
 import sys
 import warnings
+from pathlib import Path
 
 import pytest
 
@@ -30,9 +31,10 @@ def test_an_old_name_gives_the_same_module_and_warns_the_importer(old):
 
 
 def test_every_entry_of_the_table_leads_to_a_module_and_hides_none():
-    for old, new in _moved._MOVED.items():
-        assert importlib.util.find_spec(new), old
-        assert _moved.new_name(new) is None
+    root = Path(_moved.__file__).parent
+    for old in _moved._MOVED:
+        assert importlib.util.find_spec(_moved.new_name(old) or old), old
+        assert not root.joinpath(*old.split(".")[1:]).with_suffix(".py").exists(), old
 
 
 @pytest.mark.usefixtures("forget_old_names")

@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from tests.simulation.store import URL
 from trilith.ingest.stream.events import EventChunk
+from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
-from trilith.job.stream import open_stream
-from trilith.job.train_section import TrainSection
+from trilith.job.schema.train_section import TrainSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec

@@ -17,15 +17,15 @@ from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
 from trilith.cluster.progress import RunProgress
+from trilith.demo.comparison import Comparison
+from trilith.demo.earnings import Frozen, earnings
+from trilith.demo.findings import exactly_once
+from trilith.demo.page import demo_page
+from trilith.demo.run import DemoResult
+from trilith.demo.site import ClickModel, Visit
+from trilith.demo.summary import summarize
 from trilith.model.batch import Batch
 from trilith.ps.state.counters import WindowedCounters
-from trilith.tools.demo.comparison import Comparison
-from trilith.tools.demo.earnings import Frozen, earnings
-from trilith.tools.demo.findings import exactly_once
-from trilith.tools.demo.page import demo_page
-from trilith.tools.demo.run import DemoResult
-from trilith.tools.demo.site import ClickModel, Visit
-from trilith.tools.demo.summary import summarize
 from trilith.tools.report import render_page
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stream.micro_batch import MicroBatch

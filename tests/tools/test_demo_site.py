@@ -1,7 +1,7 @@
 """The demo's simulated time runs fast, but never passes the real time."""
 
 from trilith.base.clock import ManualClock
-from trilith.tools.demo.site import ClickModel, Site
+from trilith.demo.site import ClickModel, Site
 
 
 def test_a_demo_that_ends_late_sends_no_event_from_the_future(monkeypatch):

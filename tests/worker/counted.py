@@ -18,8 +18,8 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.events import EventChunk
 from trilith.job import parse_job
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
-from trilith.job.stream import open_stream
 from trilith.model.features.statistics import Statistics
 from trilith.ps.shard import Shard
 from trilith.worker.metrics.progressive import MetricsSpec

@@ -27,8 +27,8 @@ from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import partitions_of
 from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.job import load_job
-from trilith.job.document import ErrorLocations
-from trilith.job.open_join import join_spec
+from trilith.job.opening.join import join_spec
+from trilith.job.schema.document import ErrorLocations
 from trilith.tools.report.outcome import outcome
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page

@@ -17,7 +17,7 @@ from tests.worker.record_ids import ONE_ID, Ids
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.stream import open_stream, passes
+from trilith.job.opening.stream import open_stream, passes
 from trilith.ps.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics

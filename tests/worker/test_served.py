@@ -14,8 +14,8 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.stream_state import summary_of
 from trilith.cluster.verdict import describe_served
 from trilith.job import load_job
+from trilith.job.opening.served import served_scores
 from trilith.job.planner import resolve
-from trilith.job.resolve_served import served_scores
 from trilith.ps.stream import Span
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics

@@ -13,11 +13,11 @@ import numpy as np
 from trilith.base.clock import thread_cpu_s
 from trilith.cluster.errors import RunError
 from trilith.job import load_job
-from trilith.job.document import ErrorLocations
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
-from trilith.job.resolve_examples import has_clock
-from trilith.job.resolve_recommender import reject_recommender
+from trilith.job.recipe.examples import has_clock
+from trilith.job.recipe.recommender import reject_recommender
+from trilith.job.schema.document import ErrorLocations
 from trilith.model.loss import FakeNegativeCalibration, FakeNegativeWeighted
 from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, chunks
 from trilith.tools.backtest.replay import replay

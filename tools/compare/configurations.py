@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.job import load_job
-from trilith.job.document import parse_document, url_or_path
 from trilith.job.errors import JobFileError, JobFileProblem
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
-from trilith.job.resolve_recommender import reject_recommender
+from trilith.job.recipe.recommender import reject_recommender
+from trilith.job.schema.document import parse_document, url_or_path
 from trilith.tools.compare.comparison import TrialConfig
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.job.document import KeyPath
-    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
+    from trilith.job.schema.document import KeyPath
+    from trilith.job.schema.job_file import LoadedJob
 
 logger = logging.getLogger(__name__)
 

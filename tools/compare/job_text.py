@@ -11,7 +11,7 @@ from ruamel.yaml import YAML
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
 
 # Matches a list whose dashes are not indented relative to its key.
 _FLUSH_LIST = re.compile(r"^- ", re.MULTILINE)

@@ -10,7 +10,7 @@ from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.tools.compare.configurations import key_path, variation
 
 if TYPE_CHECKING:
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
 
 _NUMBER = r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _RANGE = re.compile(rf"({_NUMBER})\.\.({_NUMBER})")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.search_space import Dimension
 

@@ -16,8 +16,8 @@ from trilith.ingest.joiner.spec import CORRECTS, PLANNED, REQUEST
 from trilith.ingest.log.reader import LogCursor, LogReader, is_log
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
-from trilith.job.open_file import all_columns_reader
-from trilith.job.problems import did_you_mean
+from trilith.job.opening.file import all_columns_reader
+from trilith.job.schema.problems import did_you_mean
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.tools.evaluation.estimates import LoggedChoices

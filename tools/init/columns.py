@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.job.problems import did_you_mean
+from trilith.job.schema.problems import did_you_mean
 from trilith.model.arrow import is_list, lists_of, plain
 from trilith.model.list_parsing import parts_of
 from trilith.model.missing import USUAL

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.job.intercept import intercept_for
+from trilith.job.recipe.intercept import intercept_for
 from trilith.model.missing import USUAL
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, vocabulary
 from trilith.tools.init.drafter import Draft, Drafter, LeftOut, Options

@@ -13,7 +13,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import printable_url
-from trilith.job.document import without_variables
+from trilith.job.schema.document import without_variables
 from trilith.serving.server.impressions import ITEM, RESERVED
 from trilith.tools.init.drafter import LeftOut
 from trilith.tools.init.errors import InitError

@@ -21,10 +21,10 @@ from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
-from trilith.job.data_facts import partitions_to_sample
-from trilith.job.open_file import FORMATS, all_columns_reader
-from trilith.job.open_reader import reader_of
-from trilith.job.sources import SourceSection
+from trilith.job.data_notes.data_facts import partitions_to_sample
+from trilith.job.opening.file import FORMATS, all_columns_reader
+from trilith.job.opening.reader import reader_of
+from trilith.job.schema.sources import SourceSection
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import number_settings, plain_numbers, text_settings
 

@@ -99,7 +99,7 @@ def _grouped(
 def _batches(path: str) -> Iterator[pa.RecordBatch]:
     from trilith.ingest.sources.files import find_files
     from trilith.ingest.sources.log_source import LogSource
-    from trilith.job.open_file import all_columns_reader
+    from trilith.job.opening.file import all_columns_reader
 
     if Path(path).is_dir():
         stream = LogSource(Path(path), follow=False)

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.ingest.arrow import ArrowArray
-    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.worker.stream.micro_batch import MicroBatch
 
 PARTITION = "partition"

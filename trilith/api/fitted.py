@@ -12,6 +12,10 @@ import pyarrow as pa
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.inferred_features import Guesses
+from trilith.api.inline import saving
+from trilith.api.inline.choices import InlineChooser
+from trilith.api.inline.recommendations import InlineRecommender
+from trilith.api.inline.single_records import SingleRecords
 from trilith.api.input_data import FEW_ROWS, TableData, offsets_of
 from trilith.api.model_keys import job_of, with_tables_as_source
 from trilith.api.progress_line import progress_line
@@ -21,20 +25,16 @@ from trilith.base.interrupts import deferred_interrupts
 from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.job.data_notes.ids import rounded_ids
-from trilith.tools.inline import saving
-from trilith.tools.inline.choices import InlineChooser
-from trilith.tools.inline.recommendations import InlineRecommender
-from trilith.tools.inline.single_records import SingleRecords
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from trilith.api.inline.engine import InlineEngine
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import Source
-    from trilith.job.job_file import LoadedJob
-    from trilith.tools.inline.engine import InlineEngine
+    from trilith.job.schema.job_file import LoadedJob
 
 # Features are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10

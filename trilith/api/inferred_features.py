@@ -11,8 +11,8 @@ import pyarrow.types as pt
 from trilith.api.errors import warn
 from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
 from trilith.base.errors import SpecError
-from trilith.job.intercept import intercept_for
-from trilith.job.job_file import without_ranges
+from trilith.job.recipe.intercept import intercept_for
+from trilith.job.schema.job_file import without_ranges
 from trilith.model.arrow import is_list
 from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile

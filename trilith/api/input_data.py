@@ -22,15 +22,15 @@ from trilith.ingest.sources.passes import passes_done
 from trilith.ingest.sources.stored_columns import locate
 from trilith.ingest.stream.hashing import mixed
 from trilith.job.data_notes.ids import rounded_ids
-from trilith.job.definition import definition_of
-from trilith.job.document import ErrorLocations, url_or_path
-from trilith.job.job_columns import named_columns
-from trilith.job.open_file import FORMATS, FileOfJob
-from trilith.job.open_stages import open_staged
+from trilith.job.opening.file import FORMATS, FileOfJob
+from trilith.job.opening.stages import open_staged
 from trilith.job.plan import source_columns
 from trilith.job.planner import resolve
-from trilith.job.problems import did_you_mean
-from trilith.job.resolve_examples import event_time_of
+from trilith.job.recipe.definition import definition_of
+from trilith.job.recipe.examples import event_time_of
+from trilith.job.schema.columns import named_columns
+from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.job.schema.problems import did_you_mean
 from trilith.model.arrow import plain
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.explode import LABEL
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import EventChunk, Source
-    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assemble import ExampleSpec
 
 # The evenly spaced slices from which a column's kind is inferred, if its type does not tell.

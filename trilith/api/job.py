@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from trilith.api.blas_threads import blas_threads_for
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.frames import is_table
+from trilith.api.inline.saving import EngineCopy
 from trilith.api.input_data import job_plan, with_another_pass
 from trilith.api.iterable_events import IterableEvents
 from trilith.api.loop import Loop
@@ -24,13 +25,12 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.document import parse_document, read_document
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
+from trilith.job.schema.document import parse_document, read_document
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import encode_block
 from trilith.ps.store.description import describe
-from trilith.tools.inline.saving import EngineCopy
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from trilith.api.model import Model
     from trilith.cluster.fleet.local.local_fleet import LocalInstance
     from trilith.cluster.progress import RunProgress
-    from trilith.job.job_file import LoadedJob
     from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
 
     Events = Iterable[Mapping[str, Any]]
 

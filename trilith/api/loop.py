@@ -12,7 +12,7 @@ from trilith.base.rpc.certificates import to_own_server
 from trilith.base.rpc.tokens import first_of
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.open_events import events_address
+from trilith.job.opening.events import events_address
 from trilith.job.warmup import warm_up
 
 if TYPE_CHECKING:

@@ -21,6 +21,8 @@ from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
 from trilith.api.frames import Frame, plain_value
+from trilith.api.inline import saving
+from trilith.api.inline.predictions import predicted
 from trilith.api.input_data import TableData, input_data
 from trilith.api.model_keys import (
     check_keys,
@@ -35,14 +37,12 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.verdict import verdict_on
 from trilith.ingest.errors import RecordsError
-from trilith.job.intercept import INTERCEPT
-from trilith.job.open_source import NoSource
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.problems import did_you_mean
+from trilith.job.recipe.intercept import INTERCEPT
+from trilith.job.schema.problems import did_you_mean
 from trilith.model.event_time import OffsetClock
 from trilith.serving.recommend.messages import recommend_request, similar_texts
-from trilith.tools.inline import saving
-from trilith.tools.inline.predictions import predicted
 from trilith.tools.report import Run, render_page, run_page
 from trilith.tools.report.outcome import outcome
 from trilith.tools.stored_model import stored_checkpoint
@@ -50,6 +50,9 @@ from trilith.tools.stored_model import stored_checkpoint
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.api.inline.recommendations import InlineRecommender
+    from trilith.api.inline.saving import EngineCopy
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F32
@@ -57,9 +60,6 @@ if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureValue
-    from trilith.tools.inline.engine import InlineEngine
-    from trilith.tools.inline.recommendations import InlineRecommender
-    from trilith.tools.inline.saving import EngineCopy
 
 # The members of `trilith train --json` that describe a run rather than a model.
 _OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})

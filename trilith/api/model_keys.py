@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.base.errors import SpecError
-from trilith.job.definition import DATA_FOLDER
-from trilith.job.document import Document
-from trilith.job.events import LabelSection
-from trilith.job.job_file import checked_job, job_schema
-from trilith.job.problems import did_you_mean
+from trilith.job.recipe.definition import DATA_FOLDER
+from trilith.job.schema.document import Document
+from trilith.job.schema.events import LabelSection
+from trilith.job.schema.job_file import checked_job, job_schema
+from trilith.job.schema.problems import did_you_mean
 from trilith.model.models import MODELS
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.job.job_file import LoadedJob
+    from trilith.job.schema.job_file import LoadedJob
 
     Keys = dict[str, Any]
 

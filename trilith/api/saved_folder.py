@@ -22,21 +22,21 @@ import pyarrow.parquet as pq
 import xxhash
 
 from trilith.api.errors import warn
+from trilith.api.inline.saving import to_store
 from trilith.api.saved_job import HEADER, MARK, job_text
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
-from trilith.job.definition import DATA_FOLDER, code_of, definition_of
 from trilith.job.plan import source_columns
+from trilith.job.recipe.definition import DATA_FOLDER, code_of, definition_of
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.opening import open_location
-from trilith.tools.inline.saving import to_store
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from trilith.api.inline.engine import InlineEngine
     from trilith.api.model_keys import Keys
-    from trilith.job.job_file import LoadedJob
-    from trilith.tools.inline.engine import InlineEngine
+    from trilith.job.schema.job_file import LoadedJob
 
 JOB, STORE, IDS = "job.yaml", "store", "ids"
 _RECORD, _EMPTY = "saved.json", f"{DATA_FOLDER}/empty.parquet"

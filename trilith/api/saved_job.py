@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from trilith.base.errors import SpecError
-from trilith.job.definition import DATA_FOLDER, without_definition
-from trilith.job.document import without_variables
+from trilith.job.recipe.definition import DATA_FOLDER, without_definition
+from trilith.job.schema.document import without_variables
 
 if TYPE_CHECKING:
     from pathlib import Path

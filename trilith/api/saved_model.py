@@ -12,8 +12,8 @@ from trilith.api.saved_folder import IDS, JOB
 from trilith.api.saved_job import services_of
 from trilith.base.errors import FileMissingError, NoStoreError, PortableError, SpecError
 from trilith.job import load_job
-from trilith.job.definition import code_of, definition_of
-from trilith.job.document import read_document, url_or_path
+from trilith.job.recipe.definition import code_of, definition_of
+from trilith.job.schema.document import read_document, url_or_path
 from trilith.ps.store.definition import read_definition
 from trilith.ps.store.opening import open_location
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.api.model_keys import Keys
-    from trilith.job.job_file import LoadedJob
+    from trilith.job.schema.job_file import LoadedJob
 
 # How many folders above a store are searched for its job file.
 _FOLDERS_ABOVE = 4

@@ -16,11 +16,11 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cluster.admin.offline.parquet_export import file_names
 from trilith.job import load_job
-from trilith.job.checkpoint_model import read_model
 from trilith.job.errors import JobFileError
-from trilith.job.open_source import NoSource
+from trilith.job.opening.checkpoint_model import read_model
+from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.resolve_recommender import reject_recommender
+from trilith.job.recipe.recommender import reject_recommender
 from trilith.model.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs

@@ -26,8 +26,8 @@ from trilith.cluster.admin.errors import AdminStartError
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.job_processes import make_replica, stop_together
 from trilith.ingest.events_service.relay import EventsRelay
-from trilith.job.checkpoint_model import load_checkpoint
 from trilith.job.errors import ClusterError
+from trilith.job.opening.checkpoint_model import load_checkpoint
 from trilith.job.plan import TrainedModel
 from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks

@@ -21,7 +21,7 @@ from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.open_events import events_address
+from trilith.job.opening.events import events_address
 from trilith.job.warmup import warm_up
 from trilith.ps.actor import ShardActorSpec
 from trilith.ps.net.remote import RemoteShard

@@ -21,7 +21,7 @@ from trilith.cluster.fleet.ray.names import (
     events_name,
 )
 from trilith.cluster.fleet.ray.placement import find_group, node_of
-from trilith.job.operator_sections import ResourcesSection
+from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

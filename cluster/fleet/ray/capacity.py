@@ -18,7 +18,7 @@ from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.job.operator_sections import ResourcesSection
+    from trilith.job.schema.operator_sections import ResourcesSection
 
 # Ray counts resources in units of this size.
 _GRAIN = 1e-4

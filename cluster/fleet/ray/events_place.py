@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.job.operator_sections import ResourcesSection
     from trilith.job.plan import Plan
+    from trilith.job.schema.operator_sections import ResourcesSection
 
 _CALL_TIMEOUT_S = 30.0
 _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound

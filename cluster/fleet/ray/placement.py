@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
 
     from trilith.base.clock import Clock
-    from trilith.job.operator_sections import Apart, ClusterSection, ResourcesSection
+    from trilith.job.schema.operator_sections import Apart, ClusterSection, ResourcesSection
 
 _STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD"}
 # Ray rejects an empty bundle.

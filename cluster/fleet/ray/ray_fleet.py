@@ -31,7 +31,7 @@ from trilith.cluster.fleet.ray.placement import (
 from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.store_tasks import RayTasks
 from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
-from trilith.job.operator_sections import ResourcesSection
+from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.placement import PlacementRequest
     from trilith.ingest.joiner.status import JoinStatus
-    from trilith.job.operator_sections import ClusterSection
+    from trilith.job.schema.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # A short deadline for the joiner's status, because the status page polls again soon.

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.operator_sections import ResourcesSection
     from trilith.job.plan import Plan
+    from trilith.job.schema.operator_sections import ResourcesSection
     from trilith.ps.store.resume import ResumeSpec
 
 _CALL_TIMEOUT_S = 10.0

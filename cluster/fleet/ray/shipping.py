@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.local_path import local_path
 from trilith.job import parse_job
-from trilith.job.document import ErrorLocations, variables_of
-from trilith.job.open_source import NoSource
+from trilith.job.opening.access import token_variables
+from trilith.job.opening.base import base_source
+from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.opening.source import NoSource
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
-from trilith.job.resolve_access import token_variables
-from trilith.job.resolve_base import base_source
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.schema.document import ErrorLocations, variables_of
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:

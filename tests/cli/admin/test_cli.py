@@ -14,7 +14,7 @@ from trilith.base.errors import JobBusyError, NoCheckpointError, NoStoreError
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.server import AdminServer
-from trilith.job.operator_sections import AdminSection
+from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from pathlib import Path

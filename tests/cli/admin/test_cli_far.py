@@ -18,7 +18,7 @@ from trilith.base.rpc.tokens import TokenSource
 from trilith.cli.admin import progress as progress_module
 from trilith.cli.admin.progress import progress
 from trilith.cluster.admin.server import AdminServer
-from trilith.job.operator_sections import AdminSection
+from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,7 +14,7 @@ from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import from_admin
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
-from trilith.job.operator_sections import AdminSection
+from trilith.job.schema.operator_sections import AdminSection
 from trilith.ps.status import ReplicaStatus
 from trilith.serving.client import PredictClient
 

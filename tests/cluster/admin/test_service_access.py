@@ -16,7 +16,7 @@ from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminRefusedError, AdminStartError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
-from trilith.job.operator_sections import AdminSection
+from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

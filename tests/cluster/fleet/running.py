@@ -13,8 +13,8 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
 from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location

@@ -22,12 +22,12 @@ from trilith.base.rpc.web_server import WebServer
 from trilith.cluster.coordinator.reports import Operation
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import document
+from trilith.demo.job import JOB_TEXT
+from trilith.demo.run import SPEED
+from trilith.demo.site import ClickModel, Site
 from trilith.job import parse_job
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
-from trilith.tools.demo.job import JOB_TEXT
-from trilith.tools.demo.run import SPEED
-from trilith.tools.demo.site import ClickModel, Site
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -24,7 +24,7 @@ from tests.seeds import seed_of
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 

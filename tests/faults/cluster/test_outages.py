@@ -26,7 +26,7 @@ from tests.faults.closed_loop import records
 from tests.faults.cluster.hosts import Host, why_unavailable
 from tests.faults.cluster.visitors import ITEMS
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -16,7 +16,7 @@ from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from trilith.ingest.sources import ray_data
 from trilith.ingest.sources.columnar import ParquetReader
 from trilith.ingest.sources.ray_data import RayDataParquetReader
 from trilith.job import parse_job
-from trilith.job.open_reader import reader_of
+from trilith.job.opening.reader import reader_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -26,8 +26,8 @@ from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.row_values import among, row_hashes
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.job import load_job
+from trilith.job.opening.stream import passes
 from trilith.job.planner import resolve
-from trilith.job.stream import passes
 from trilith.model.event_time import EventTimeSpec
 
 deltalake = pytest.importorskip("deltalake", reason="deltalake is not installed")

@@ -8,8 +8,8 @@ import pytest
 import trilith
 from tests.e2e.serving import serving
 from trilith.job import load_job
-from trilith.job.document import read_document
 from trilith.job.planner import resolve
+from trilith.job.schema.document import read_document
 
 pytestmark = pytest.mark.system
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from typer.testing import Result
 
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
 
 pytestmark = pytest.mark.system
 

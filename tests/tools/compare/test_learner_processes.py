@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.ingest.stream.events import EventChunk, Source
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.tools.compare.comparison import TrialResult
     from trilith.tools.compare.trials import TrialProgress
 

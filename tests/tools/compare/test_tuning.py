@@ -17,7 +17,7 @@ from trilith.tools.compare.search_space import Dimension, dimension
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.job.document import KeyPath
+    from trilith.job.schema.document import KeyPath
 
 JOB = """\
 # Who clicks.

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from trilith.job.data_facts import data_facts
-from trilith.job.job_file import parse_job
+from trilith.job.data_notes.data_facts import data_facts
 from trilith.job.planner import resolve
+from trilith.job.schema.job_file import parse_job
 from trilith.tools.init import job_text, sample
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options

@@ -14,7 +14,7 @@ from tests.e2e.plans import Job, plan_of
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
-from trilith.job import stream
+from trilith.job.opening import stream
 from trilith.ps.stream import Span
 from trilith.worker.stream.replay import ReplaySpec, block_of, with_replays
 

@@ -6,7 +6,7 @@ import pytest
 
 from trilith.cluster.fleet.ray.capacity import Machine, find, fits, lacking, scales
 from trilith.cluster.fleet.ray.placement import PlacementRequest
-from trilith.job.operator_sections import Apart, ResourcesSection
+from trilith.job.schema.operator_sections import Apart, ResourcesSection
 
 
 def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[PlacementRequest]:

@@ -29,7 +29,7 @@ from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.events_service.client import EventsClient
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient

@@ -20,7 +20,7 @@ from trilith.cluster.fleet.ray.cluster_run import ClusterRun
 from trilith.cluster.fleet.ray.old_replicas import FoundReplica
 from trilith.cluster.fleet.ray.report import JobPoll
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from tests.ports import free_port
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job import load_job
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import stage_at
 

@@ -45,9 +45,9 @@ from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.ingest.errors import UnusableDataError
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.operator_sections import ResourcesSection
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.schema.operator_sections import ResourcesSection
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards

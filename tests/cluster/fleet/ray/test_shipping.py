@@ -20,7 +20,7 @@ from trilith.cluster.fleet.ray.names import (
     shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 
 if TYPE_CHECKING:
     from pathlib import Path

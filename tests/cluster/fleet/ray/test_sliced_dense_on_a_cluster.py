@@ -13,7 +13,7 @@ from tests.e2e.test_sliced_dense import NEVER, dense_in, sliced_in
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.resolve_runtime import ProcessCounts
+from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps import dense_slices
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient

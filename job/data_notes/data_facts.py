@@ -1,0 +1,335 @@
+"""Profile a job's data by parsing samples from its beginning, middle and end as training would."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
+from trilith.ingest.stream.events import ContentAddressedSource
+from trilith.job.data_notes.ids import IdSample
+from trilith.job.data_notes.label_leakage import LeakageDetector
+from trilith.job.plan import source_columns
+from trilith.model.computed import nondeterminism_warning, nondeterministic_columns
+from trilith.model.event_time import OffsetClock
+from trilith.model.features import FidFeature
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import missing_fid, slot_prefix
+from trilith.ps.stream import title_of
+from trilith.worker.stream.batching import Sizes
+from trilith.worker.stream.preparation import exploded, prepare, with_corrected_times
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.usability import Usability
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import F64
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import Plan
+    from trilith.model.features import FeatureSpec
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import Prepared
+
+SAMPLE_RECORDS = 1_000
+# Sample the first, middle and last partition of each name pattern, for up to _MOST_KINDS patterns.
+_PARTITIONS_OF_A_KIND, _MOST_KINDS = 3, 8
+# The total number of samples, and the minimum per partition.
+_SAMPLES, _LEAST_SAMPLES = 12, 3
+# An offset beyond the end of any partition.
+_BEYOND = 1 << 40
+_DIGITS = re.compile(r"\d+")
+_US = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnFacts:
+    """Sample statistics of a column that a feature reads.
+
+    `missing` is a share of examples, `least` and `most` are the numeric range, and `distinct` counts IDs.
+    """
+
+    feature: str
+    column: str
+    missing: float
+    least: float | None = None
+    most: float | None = None
+    distinct: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ReasonFacts:
+    """A reason for rejecting records, with their count and the most common offending value, if known."""
+
+    reason: str
+    records: int
+    value: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class DataFacts:
+    """A data profile, computed from samples of a job's stream.
+
+    looked_at: The number of sampled partitions.
+    total: The number of records in those partitions, or None if unbounded.
+    usable: The number of valid records among the sampled `records`.
+    positives: The number of positive examples, if the label is binary.
+    retimed: The number of examples whose event time is far ahead of nearby records.
+    rejection: The error that would end training, if any.
+    """
+
+    partitions: int
+    looked_at: int
+    total: int | None
+    records: int
+    usable: int
+    examples: int
+    positives: int | None
+    mean_label: float | None
+    first_us: int | None
+    last_us: int | None
+    columns: Sequence[ColumnFacts]
+    reasons: Sequence[ReasonFacts]
+    retimed: int = 0
+    notes: Sequence[str] = ()
+    rejection: SourceError | UnusableDataError | None = None
+
+
+def data_facts(plan: Plan) -> DataFacts:
+    """Sample and profile the data of a plan whose source is open.
+
+    Raises the errors that would stop training at once: SourceError, or FeatureError for a missing column.
+    """
+    names = plan.source.partitions()
+    chosen = partitions_to_sample(names)
+    count = max(_LEAST_SAMPLES, _SAMPLES // max(1, len(chosen)))
+    total: int | None = 0
+    failure: SourceError | None = None
+    seen = _SampleTotals(plan)
+    for name in chosen:
+        try:
+            length = _length(plan.source, name)
+        except SourceError as error:
+            failure = failure or error
+            length = error.offset
+        total = None if total is None or length is None else total + length
+        for begin, end in sample_spans(length, count):
+            seen.add(_sample(plan, name, begin, end))
+    return seen.facts(len(names), len(chosen), total, failure)
+
+
+def partitions_to_sample(names: Sequence[str]) -> list[str]:
+    """Choose partitions to sample: the first, middle and last of each group with similar names."""
+    kinds: dict[str, list[str]] = {}
+    for name in names:
+        kinds.setdefault(_DIGITS.sub("#", title_of(name)), []).append(name)
+    chosen = []
+    for alike in list(kinds.values())[:_MOST_KINDS]:
+        at = np.linspace(0, len(alike) - 1, min(len(alike), _PARTITIONS_OF_A_KIND))
+        chosen += [alike[int(place)] for place in at]
+    return chosen
+
+
+def sample_spans(length: int | None, count: int) -> list[tuple[int, int]]:
+    """Return evenly spaced offset ranges to sample from a partition of `length` records (None if unbounded)."""
+    if length is None:
+        return [(0, SAMPLE_RECORDS)]
+    if length <= count * SAMPLE_RECORDS:
+        begins = range(0, length, SAMPLE_RECORDS)
+    else:
+        begins = np.linspace(0, length - SAMPLE_RECORDS, count).astype(int).tolist()
+    return [(begin, min(begin + SAMPLE_RECORDS, length)) for begin in begins]
+
+
+def _length(source: Source, partition: str) -> int | None:
+    """Return a partition's record count, or None if unbounded. Raises SourceError if it is damaged."""
+    if isinstance(source, ContentAddressedSource):
+        return source.records(partition)
+    try:
+        next(iter(source.read(partition, _BEYOND)), None)
+    except CutShortError as error:
+        return error.records
+    return None
+
+
+def _sample(plan: Plan, partition: str, begin: int, end: int) -> Iterator[MicroBatch]:
+    explode, max_jump_s = plan.examples.explode, plan.train.max_jump_s
+    reader = StreamReader(
+        plan.source,
+        plan.examples.event_time,
+        columns=source_columns(plan.examples, plan.train),
+        batch_size=SAMPLE_RECORDS,
+        max_jump_us=None if max_jump_s is None else round(max_jump_s * _US),
+        sizes=None if explode is None else Sizes(explode.sizes),
+    )
+    return reader.read([partition], [{partition: begin}], place=begin, stop=end)
+
+
+class _SampleTotals:
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._usability = Usability(plan.train.max_unusable)
+        self._records = self._unusable = self._examples = self._retimed = 0
+        self._labels, self._labelled = 0.0, 0
+        self._times: list[int] = []
+        self._blamed: Counter[tuple[str, str | None]] = Counter()
+        self._columns = _Columns(plan.examples.features)
+        self._ids = IdSample(plan.examples.features)
+        self._revealed = LeakageDetector(plan.examples.features.layout)
+
+    def add(self, sample: Iterator[MicroBatch]) -> None:
+        explode = self._plan.examples.explode
+        for raw in sample:
+            if (raw.event_ts_us < 0).any():
+                raw, retimed = with_corrected_times(raw)
+                self._retimed += retimed
+            if len(raw.event_ts_us):
+                self._times += [int(raw.event_ts_us.min()), int(raw.event_ts_us.max())]
+            if (delay := self._plan.train.delay) is not None:
+                _, reasons = delay.arrivals(raw.columns, raw.event_ts_us)
+                raw = raw.reject(reasons, delay.values(raw.columns, reasons))
+            examples = raw if explode is None else exploded(raw, explode)
+            self._columns.add(examples)
+            self._ids.add(examples.columns)
+            for prepared in prepare([raw], self._plan.examples, SystemClock()):
+                self._add(prepared)
+
+    def _add(self, prepared: Prepared) -> None:
+        records, batch = prepared.records, prepared.batch
+        rejected = records.rejected
+        self._records += records.end - records.begin
+        self._unusable += len(rejected)
+        self._usability.record(records.end - records.begin, rejected)
+        self._blamed.update((one.reason, one.value) for one in rejected)
+        self._examples += batch.size
+        if batch.labels is not None:
+            first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
+            if not self._plan.examples.label.loss.of_numbers:
+                self._revealed.add(replace(batch, labels=first))
+            given = first[~np.isnan(first)]
+            self._labelled += len(given)
+            self._labels += float(given.sum(dtype=np.float64))
+
+    def facts(
+        self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
+    ) -> DataFacts:
+        rejection: SourceError | UnusableDataError | None = failure
+        try:
+            self._usability.check(has_ended=True, has_learned=self._examples > 0)
+        except UnusableDataError as error:
+            rejection = error
+        is_timed = bool(self._times) and not isinstance(self._plan.examples.event_time, OffsetClock)
+        of_numbers = self._plan.examples.label.loss.of_numbers
+        return DataFacts(
+            partitions=partitions,
+            looked_at=looked_at,
+            total=total,
+            records=self._records,
+            usable=self._records - self._unusable,
+            examples=self._examples,
+            positives=None
+            if of_numbers or not self._plan.train.metrics.has_labels
+            else round(self._labels),
+            mean_label=self._labels / self._labelled if of_numbers and self._labelled else None,
+            first_us=min(self._times) if is_timed else None,
+            last_us=max(self._times) if is_timed else None,
+            columns=self._columns.facts(),
+            reasons=_reasons(self._blamed),
+            retimed=self._retimed,
+            notes=self._notes(),
+            rejection=rejection,
+        )
+
+    def _notes(self) -> list[str]:
+        notes = [] if self._plan.data_notes is None else [*self._plan.data_notes(self._plan.source)]
+        reported = [note.split()[:3] for note in notes]
+        notes += [note for note in self._ids.notes() if note.split()[:3] not in reported]
+        notes += map(nondeterminism_warning, self._columns.unsteady)
+        for name in self._revealed.names():
+            if not any(note.startswith(f"feature {name} reads ") for note in notes):
+                notes.append(
+                    f"feature {name} determines the label in all samples, so it may be leaking the "
+                    "label; remove it unless its value is known at request time"
+                )
+        return notes
+
+
+class _Columns:
+    def __init__(self, features: FeatureSpec) -> None:
+        self._features = features
+        # Computed columns whose function is not deterministic.
+        self.unsteady: dict[str, None] = {}
+        self._examples = 0
+        self._missing: Counter[tuple[str, str]] = Counter()
+        self._ids: dict[tuple[str, str], set[int]] = {}
+        self._ranges: dict[tuple[str, str], tuple[float, float]] = {}
+
+    def add(self, records: MicroBatch) -> None:
+        if self._features.computed:
+            found_out = nondeterministic_columns(
+                self._features.computed, records.columns, self._features.missing
+            )
+            self.unsteady.update(dict.fromkeys(found_out))
+        columns, _ = self._features.with_computed(records.columns)
+        times = records.event_ts_us
+        self._examples += columns.num_rows
+        extracted = self._features.extract(columns, times)
+        found = extracted.columns
+        rows = InputRows(columns, times, self._features.missing)
+        for feature in self._features.features:
+            for column in feature.columns:
+                at = (feature.name, column)
+                if feature.reads == "number":
+                    numbers = rows.numbers(feature.name, column)
+                    self._missing[at] += int(numbers.missing.sum())
+                    self._widen(at, numbers.values[np.isfinite(numbers.values)])
+                elif feature.is_vector:
+                    vectors = extracted.dense[:, self._features.layout.spans[feature.name]]
+                    self._missing[at] += int((~np.nan_to_num(vectors).any(axis=1)).sum())
+                elif isinstance(feature, FidFeature):
+                    fids, offsets = found[feature.name].fids, found[feature.name].offsets
+                    absent = fids == missing_fid(slot_prefix(feature.name, feature.slot))
+                    lacks = absent if offsets is None else np.diff(offsets) == 0
+                    self._missing[at] += int(lacks.sum())
+                    self._ids.setdefault(at, set()).update(fids[~absent].tolist())
+
+    def _widen(self, at: tuple[str, str], values: F64) -> None:
+        if values.size:
+            least, most = self._ranges.get(at, (np.inf, -np.inf))
+            self._ranges[at] = (min(least, float(values.min())), max(most, float(values.max())))
+
+    def facts(self) -> list[ColumnFacts]:
+        found = []
+        for at in ((one.name, column) for one in self._features.features for column in one.columns):
+            least, most = self._ranges.get(at, (None, None))
+            ids = self._ids.get(at)
+            found.append(
+                ColumnFacts(
+                    *at,
+                    missing=self._missing[at] / max(1, self._examples),
+                    least=least,
+                    most=most,
+                    distinct=None if ids is None else len(ids),
+                )
+            )
+        return found
+
+
+def _reasons(blamed: Mapping[tuple[str, str | None], int]) -> list[ReasonFacts]:
+    counts: Counter[str] = Counter()
+    values: dict[str, Counter[str]] = {}
+    for (reason, value), count in blamed.items():
+        counts[reason] += count
+        if value is not None:
+            values.setdefault(reason, Counter())[value] += count
+    return [
+        ReasonFacts(
+            reason, count, values[reason].most_common(1)[0][0] if reason in values else None
+        )
+        for reason, count in counts.most_common()
+    ]

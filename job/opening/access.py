@@ -1,0 +1,108 @@
+"""Resolve the addresses, tokens and TLS files of a job's services."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.rpc.addresses import is_loopback
+from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tokens import TokenSource
+
+if TYPE_CHECKING:
+    from trilith.base.rpc.service_keys import TlsSection, TokenSection
+    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
+    from trilith.job.schema.settings import JobSettings
+
+LAST_PORT = 65_535
+
+
+def access(job: LoadedJob, errors: ErrorLocations, service: str, section: Any) -> dict[str, Any]:
+    """Return the TLS settings and tokens of the job file section `service`. Raises JobFileError."""
+    return {
+        "tls": None if section.tls is None else _tls(job, section.tls),
+        "tokens": tuple(
+            _token(job, errors, (service, "tokens", number), one)
+            for number, one in enumerate(section.tokens)
+        ),
+    }
+
+
+def _tls(job: LoadedJob, section: TlsSection) -> Tls:
+    """Resolve the TLS paths. The files are read later, by the process that opens the port."""
+    path = job.document.path
+    ca = None if section.ca is None else path(section.ca)
+    return Tls(path(section.cert), path(section.private_key), ca)
+
+
+def _token(
+    job: LoadedJob, errors: ErrorLocations, place: KeyPath, section: TokenSection
+) -> TokenSource:
+    if (section.file is None) == (section.env is None):
+        errors.reject(place, "a token needs exactly one source; give either file or env")
+    if section.feedback_only and place[0] != "events":
+        errors.reject(place, "this service takes no feedback; move the token to events.tokens")
+    text = None if section.env is None else job.environment.get(section.env)
+    if section.env is not None and not text:
+        errors.reject(
+            # Do not quote the name, which may be the token itself.
+            (*place, "env"),
+            "this key names an environment variable that is not set; set it, or correct the name",
+        )
+    with errors.located_at(*place):
+        file = None if section.file is None else job.document.path(section.file)
+        return TokenSource(text, file, section.calls_per_s, section.feedback_only)
+
+
+def token_variables(settings: JobSettings) -> list[str]:
+    services = (settings.serve, settings.events, settings.admin, settings.status_page)
+    tokens: list[Any] = [one for service in services if service for one in service.tokens]
+    return [token.env for token in tokens if token.env is not None]
+
+
+def _address(errors: ErrorLocations, section: str, listen: str) -> tuple[str, int]:
+    host, port = host_and_port(listen)
+    if port > LAST_PORT:
+        errors.reject(
+            (section, "listen"),
+            f"found port {port}; ports end at {LAST_PORT}: choose a lower one, or 0 for any free one",
+        )
+    return host, port
+
+
+def admin_section(job: LoadedJob, errors: ErrorLocations) -> AdminSection | None:
+    """Return the resolved admin section, or None if it is off. Raises JobFileError."""
+    section = job.settings.admin
+    if section is None:
+        return None
+    host, port = _address(errors, "admin", section.listen)
+    missing = [name for name in ("tokens", "tls") if not getattr(section, name)]
+    if missing and not is_loopback(host):
+        errors.reject(
+            ("admin", "listen"),
+            f"found {section.listen}, which other machines reach, so anyone could roll the model back: "
+            f"add admin.{' and admin.'.join(missing)}, or listen on 127.0.0.1:{port}",
+        )
+    return replace(section, host=host, port=port, **access(job, errors, "admin", section))
+
+
+def status_page_section(job: LoadedJob, errors: ErrorLocations) -> StatusPageSection | None:
+    """Return the resolved status_page section, or None if it is off. Raises JobFileError."""
+    section = job.settings.status_page
+    if section is None:
+        return None
+    host, port = _address(errors, "status_page", section.listen)
+    if not section.tokens and not is_loopback(host):
+        errors.reject(
+            ("status_page", "listen"),
+            f"found {section.listen}, which other machines reach: add status_page.tokens, or listen on "
+            f"127.0.0.1:{port}",
+        )
+    return replace(section, host=host, port=port, **access(job, errors, "status_page", section))
+
+
+def host_and_port(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    return host, int(port)

@@ -1,0 +1,204 @@
+"""Load frozen base models from another job's snapshots, so that this job can train a model on top.
+
+A process holds one shared copy of each base model, and frees it when no model uses it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Self
+from weakref import WeakValueDictionary
+
+from trilith.base.errors import NoCheckpointError, NoStoreError, PsError, SpecError
+from trilith.base.redaction import printable_url
+from trilith.job.opening.checkpoint_model import read_model
+from trilith.ps.features import feature_differences
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.names import LAST_GOOD
+from trilith.ps.store.opening import open_location
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.base.clock import Clock
+    from trilith.job.plan import Plan
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureLayout
+    from trilith.ps.features import Features
+    from trilith.ps.store.manifest import Snapshot
+    from trilith.serving.predict.predictor import Predictor
+
+logger = logging.getLogger(__name__)
+# Operators want to see when the base model changes, although that is no warning.
+logger.setLevel(logging.INFO)
+
+
+class StoredBase:
+    """A frozen base model loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
+
+    def __init__(self, number: int, predictor: Predictor) -> None:
+        self.number = number
+        self.layout: FeatureLayout = predictor.spec.layout
+        self._predictor = predictor
+
+    def logits(self, batch: Batch) -> F32:
+        return self._predictor.logits(batch)
+
+
+# The base models loaded in this process, by store URL and number.
+_HELD: WeakValueDictionary[tuple[str, int], StoredBase] = WeakValueDictionary()
+_READING = threading.RLock()
+
+
+@dataclass(slots=True)
+class _Newest:
+    """The newest loaded base model, and the names of the snapshots rejected as incompatible."""
+
+    base: StoredBase | None = None
+    polled_s: float | None = None
+    rejected: set[str] = field(default_factory=set)
+
+    def __reduce__(self) -> tuple[type[_Newest], tuple[()]]:
+        """Pickle as an empty cache, because each process loads its own base model."""
+        return _Newest, ()
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBases:
+    """A provider of frozen base models that polls another job's checkpoint store for new snapshots.
+
+    `plan` is that other job's configuration. `features` are those of the model trained on top, if known.
+    """
+
+    plan: Plan
+    clock: Clock
+    poll_every_s: float
+    features: Features | None = None
+    _newest: _Newest = field(default_factory=_Newest, repr=False)
+
+    def beneath(self, features: Features) -> Self:
+        return replace(self, features=features)
+
+    @property
+    def url(self) -> str:
+        """The URL of the checkpoint store. Raises NoStoreError."""
+        if self.plan.store is None:
+            raise NoStoreError("a base model")
+        return self.plan.store.url
+
+    def snapshots(self) -> list[Snapshot]:
+        """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
+        found = [
+            one
+            for one in CheckpointCatalog(open_location(self.url)).snapshots()
+            if one.name != LAST_GOOD
+        ]
+        if not found:
+            raise NoCheckpointError(
+                f"store {printable_url(self.url)} has no snapshot to use as a base model; train job "
+                f"{self.plan.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
+            )
+        return sorted(found, key=lambda one: one.created_us, reverse=True)
+
+    def check(self) -> None:
+        """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
+        snapshots = self.snapshots()
+        if all(self._invalid_record(one) for one in snapshots):
+            raise SpecError(
+                f"snapshot {snapshots[0].name} cannot be the base model: {self._invalid_record(snapshots[0])}"
+            )
+
+    def newest(self) -> int:
+        newest, now_s = self._newest, self.clock.monotonic_s()
+        if newest.polled_s is None or now_s - newest.polled_s >= self.poll_every_s:
+            newest.polled_s = now_s
+            threading.Thread(target=self._look, name="bases", daemon=True).start()
+        return 0 if newest.base is None else newest.base.number
+
+    def base(self, number: int) -> StoredBase:
+        """Return the base model with this version number, or a newer one (with a warning) if it was deleted."""
+        held = _HELD.get((self.url, number)) if number else self._newest.base
+        if held is not None:
+            return held
+        with _READING:
+            snapshots = self.snapshots()
+            chosen = next((one for one in snapshots if one.created_us == number), None)
+            if chosen is None:
+                fitting = (one for one in snapshots if not self._invalid_record(one))
+                chosen = next(fitting, None)
+                if chosen is None or chosen.created_us < number:
+                    raise NoCheckpointError(
+                        f"the base model is no longer in store {printable_url(self.url)}, and no newer "
+                        f"snapshot is compatible; train job {self.plan.name} again and create a snapshot"
+                    )
+                if number:
+                    logger.warning(
+                        "the base model is no longer in store %s; using snapshot %s instead",
+                        printable_url(self.url),
+                        chosen.name,
+                    )
+            found = self._read(chosen)
+            if number:
+                _HELD[self.url, number] = found
+            else:
+                self._newest.base = found
+            return found
+
+    def look(self) -> None:
+        """Load the newest compatible snapshot, unless it is loaded already. Raises StoreError."""
+        newest = self._newest
+        for snapshot in self.snapshots():
+            if newest.base is not None and snapshot.created_us <= newest.base.number:
+                return
+            invalid_record = self._invalid_record(snapshot)
+            if not invalid_record:
+                newest.base = self._read(snapshot)
+                logger.info(
+                    "using snapshot %s as the base model from the next event on", snapshot.name
+                )
+                return
+            if snapshot.name not in newest.rejected:
+                newest.rejected.add(snapshot.name)
+                logger.warning(
+                    "snapshot %s cannot be this job's base model: %s", snapshot.name, invalid_record
+                )
+
+    def _look(self) -> None:
+        try:
+            self.look()
+        except PsError as error:
+            logger.warning(
+                "cannot read a newer base model, so the current one stays in use: %s", error
+            )
+
+    def _read(self, snapshot: Snapshot) -> StoredBase:
+        key = self.url, snapshot.created_us
+        with _READING:
+            held = _HELD.get(key)
+            if held is None:
+                location = open_location(self.url)
+                model = read_model(
+                    self.plan, location, snapshot.manifest, self.clock, logger.warning
+                )
+                held = _HELD[key] = StoredBase(snapshot.created_us, model.predictor(self.clock))
+            return held
+
+    def _invalid_record(self, snapshot: Snapshot) -> str:
+        manifest = snapshot.manifest
+        if not manifest.holds_model:
+            return f"it was created before job {self.plan.name} had trained"
+        stored, own = manifest.description.features, self.features
+        if own is None:
+            return ""
+        if stored is None:
+            return "it was written by a release that did not store feature definitions"
+        # The two jobs may keep a feature in different tables.
+        read = tuple(replace(one, table="") for one in stored if one.in_use)
+        names = {one.name for one in read}
+        there = tuple(replace(one, table="") for one in own if one.name in names and one.in_use)
+        missing = names - {one.name for one in there}
+        if missing:
+            return f"it uses the features {', '.join(sorted(missing))}; add them to this job"
+        changed = feature_differences(read, there)
+        return "; ".join(f"feature {name}: {how}" for name, how in changed.items())

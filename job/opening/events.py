@@ -1,0 +1,87 @@
+"""Validate a job's events section, and create its events service."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import SpecError
+from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
+from trilith.base.rpc.certificates import to_own_server
+from trilith.base.rpc.tokens import first_of
+from trilith.ingest.errors import EventsStartError
+from trilith.job.opening.access import access
+from trilith.job.opening.feedback import stream_rules
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.ingest.events_service.connection import EventsAddress
+    from trilith.ingest.events_service.server import EventsServer
+    from trilith.ingest.events_service.settings import EventsServiceSection
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+
+
+def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSection | None:
+    """Return the resolved events section, or None if the job has none. Raises JobFileError."""
+    section = job.settings.events
+    if section is None:
+        return None
+    if not is_host_port(section.listen):
+        errors.reject(("events", "listen"), f"invalid port in {section.listen}; use 0 to 65535")
+    if not section.tokens and not is_loopback(host_of(section.listen)):
+        errors.reject(
+            ("events", "listen"),
+            f"found {section.listen}, which other machines reach, so anyone could send training data: "
+            "add events.tokens, or listen on 127.0.0.1",
+        )
+    limited, at = [one.feedback_only for one in section.tokens], ("events", "tokens")
+    if limited and all(limited):
+        errors.reject(at, "the job itself needs a token without feedback_only; add a secret one")
+    if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:
+        errors.reject(at, "the job takes no feedback; add join, or remove feedback_only")
+    if section.sync_every_s == 0:
+        errors.reject(("events", "sync_every"), "the interval must be above 0, or omitted")
+    folder = job.document.path(str(section.folder))
+    rules = stream_rules(job, errors)
+    return replace(section, folder=folder, rules=rules, **access(job, errors, "events", section))
+
+
+def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
+    """Return the address and credentials with which the job's own processes call the service.
+
+    Raises EventsStartError if a token or TLS file is unusable.
+    """
+    from trilith.ingest.events_service.connection import EventsAddress
+
+    with _starting():
+        return EventsAddress(target, first_of(section.tokens), to_own_server(section.tls))
+
+
+def open_events(section: EventsServiceSection, clock: Clock) -> EventsServer:
+    """Create the service without starting it. Raises EventsStartError if a token file is unusable."""
+    from trilith.ingest.events_service.server import EventsServer
+    from trilith.ingest.log.writer import LogSettings
+
+    log = LogSettings(sync_every_s=section.sync_every_s, retention=section.keep)
+    with _starting():
+        return EventsServer(
+            section.folder,
+            section.listen,
+            tokens=section.tokens,
+            tls=section.tls,
+            log=log,
+            clock=clock,
+            rules=section.rules,
+        )
+
+
+@contextmanager
+def _starting() -> Iterator[None]:
+    try:
+        yield
+    except SpecError as error:
+        raise EventsStartError(f"events: {error}; correct the job's events section") from error

@@ -1,0 +1,184 @@
+"""Check that feedback reaches training, and derive validation rules for a job's incoming events (ADR 0080)."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules, Unjoined
+from trilith.ingest.joiner.spec import ACTION, REQUEST
+from trilith.job.opening.join import JOINER_STATE, streams_folder
+from trilith.job.recipe.examples import draws_negatives, event_time_of, update_rule
+from trilith.job.schema.columns import named_columns
+from trilith.job.schema.live_sources import EmbeddedLogSource
+from trilith.model.event_time import OffsetClock
+
+if TYPE_CHECKING:
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.join import JoinSection
+
+# The stream of feedback in a job without `join`.
+_ACTIONS = "actions"
+
+
+def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
+    """Raise JobFileError if a serving job would accept impressions or feedback but never train on them."""
+    settings = job.settings
+    events, join, impressions = settings.events, settings.join, settings.serve.impressions
+    others = () if events is None else events.other_streams
+    if join is not None and impressions is not None and impressions.stream not in others:
+        _check_impressions_are_joined(job, join, impressions.stream, errors)
+    # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
+    if join is None or events is None or join.examples in others:
+        return
+    if not reads_examples(job, join):
+        path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
+        wanted = f"log, path: {path}" if join.kafka is None else f"kafka, topic: {join.examples}, …"
+        errors.reject(
+            ("source",),
+            "the source does not read the examples that join writes, so feedback would never be "
+            f"trained on; set source: {{format: {wanted}}}, or, if another program reads them, add "
+            f"{join.examples} to events.other_streams",
+        )
+    made = {*join.labels, *(f"{name}_delay_us" for name, one in join.labels.items() if one.delay)}
+    labels = _label_columns(job)
+    if impressions is not None and labels and made.isdisjoint(labels):
+        errors.reject(
+            ("label" if settings.labels is None else "labels",),
+            f"found {', '.join(labels)}, but the joined examples have only the labels {', '.join(join.labels)}; use "
+            "one of these, or add it to join.labels",
+        )
+
+
+def missing_join(job: LoadedJob) -> str | None:
+    """Return an error message if no joiner reads the job's logged impressions, or else None."""
+    settings, impressions = job.settings, job.settings.serve.impressions
+    others = () if settings.events is None else settings.events.other_streams
+    if (
+        impressions is None
+        or settings.join is not None
+        or {impressions.stream, _ACTIONS} & {*others}
+    ):
+        return None
+    return (
+        "the job has serve.impressions but no join, so feedback would never be trained on; add join: {labels: {click: "
+        "{window: 10m}}}, and read its stream of examples as the source"
+    )
+
+
+def _check_impressions_are_joined(
+    job: LoadedJob, join: JoinSection, stream: str, errors: ErrorLocations
+) -> None:
+    key = "serve", "impressions"
+    otherwise = f"If another job joins the impressions, or you only log them, add {stream} to events.other_streams"
+    if stream != join.impressions:
+        errors.reject(
+            (*key, "stream"),
+            f"found {stream}, but the joiner reads {join.impressions}; set join.impressions to the same. {otherwise}",
+        )
+    elif join.kafka is None and not _is_events_folder(job, streams_folder(job)):
+        errors.reject(
+            ("join", "path"),
+            "join.path differs from events.path, where impressions and feedback are written; leave it "
+            f"out. {otherwise}",
+        )
+
+
+def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
+    """Derive the rules by which the job's events service checks records. Raises JobFileError."""
+    events, join = job.settings.events, job.settings.join
+    source_rules, join_rules, misplaced = None, None, {}
+    source = _source_folder(job)
+    if source is not None and _is_events_folder(job, source.parent):
+        source_rules = _source_rules(job, source.name, errors)
+    elif source is not None:
+        misplaced[source.name] = (
+            f"the job reads {source.name!r} from source.path, which is not in events.path; correct one of the two"
+        )
+    if join is not None and join.kafka is None and _is_events_folder(job, streams_folder(job)):
+        join_rules = _join_rules(job, join)
+    elif join is not None:
+        for name in (join.impressions, join.actions):
+            misplaced[name] = (
+                f"the joiner reads {name!r} from join.path, which differs from events.path; remove join.path"
+                if join.kafka is None
+                else f"the joiner reads {name!r} from Kafka (join.kafka); produce these records to that topic"
+            )
+    others = frozenset(() if events is None else events.other_streams)
+    unjoined, impressions = None, job.settings.serve.impressions
+    if impressions is not None and join is None:
+        # The job's own replicas write this stream.
+        others |= {impressions.stream}
+        if (reason := missing_join(job)) is None:
+            others |= {_ACTIONS}
+        else:
+            unjoined = Unjoined(_ACTIONS, reason, JOINER_STATE)
+    updates = update_rule(job, _label_columns(job) if join is None else (REQUEST, ACTION))
+    return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
+
+
+def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
+    settings, explode = job.settings, job.settings.explode
+    features = {name for one in settings.features for name in one.feature().columns}
+    features |= {name for one in (settings.computed or {}).values() for name in one.of}
+    columns = {*named_columns(job), *features}
+    if explode is None:
+        required = () if draws_negatives(job) else _label_columns(job)
+    else:
+        required = (next(iter(explode.lists.values())),)
+        # The keys of explode.columns name columns of the examples, not of the records.
+        features = features - explode.lists.keys() | {*explode.lists.values()}
+        columns = columns - explode.lists.keys() | features
+        columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
+    time = event_time_of(job, errors)
+    if isinstance(time, OffsetClock):
+        return SourceRules(stream, required, frozenset(features), frozenset(columns), None)
+    return SourceRules(
+        stream, required, frozenset(features), frozenset({*columns, time.column}), time
+    )
+
+
+def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
+    events, impressions = job.settings.events, job.settings.serve.impressions
+    actions = frozenset(label.action or name for name, label in join.labels.items())
+    return JoinRules(
+        join.impressions,
+        join.actions,
+        join.examples,
+        actions,
+        frozenset(() if events is None else events.other_actions) - actions,
+        None if impressions is None else "position" if impressions.item is None else "id",
+        int(join.max_ahead * 1_000_000),
+    )
+
+
+def _label_columns(job: LoadedJob) -> tuple[str, ...]:
+    labels = job.settings.labels or ([job.settings.label] if job.settings.label else [])
+    return tuple(dict.fromkeys(one.column for one in labels))
+
+
+def reads_examples(job: LoadedJob, join: JoinSection) -> bool:
+    """Return whether the job's source is the stream of examples that its joiner writes."""
+    if join.kafka is not None:
+        return getattr(job.settings.source, "topic", None) == join.examples
+    source, examples = _source_folder(job), _real(streams_folder(job) / join.examples)
+    return source is not None and _real(source).is_relative_to(examples)
+
+
+def _source_folder(job: LoadedJob) -> Path | None:
+    """Return the folder of the job's input stream, or None if the source is not an embedded event log."""
+    source = job.settings.source
+    if not isinstance(source, EmbeddedLogSource):
+        return None
+    return Path(os.path.normpath(job.document.path(source.path)))
+
+
+def _is_events_folder(job: LoadedJob, folder: Path) -> bool:
+    events = job.settings.events
+    return events is not None and _real(job.document.path(str(events.folder))) == _real(folder)
+
+
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(path))

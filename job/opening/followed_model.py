@@ -1,0 +1,127 @@
+"""Load another job's model as a challenger, from its job file and its checkpoint store."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
+from trilith.base.redaction import printable_url
+from trilith.job.errors import JobFileError
+from trilith.job.opening.access import token_variables
+from trilith.job.opening.base import base_source
+from trilith.job.opening.source import NoSource
+from trilith.job.plan import TrainedModel
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.job_file import parse_job
+from trilith.model.computed import other_source
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.compatibility import differences
+from trilith.ps.store.description import describe
+from trilith.ps.store.opening import open_location
+from trilith.serving.server.served_models import FollowedModel
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.store.serving_record import ModelSource
+
+
+# A placeholder for the tokens of services that are never started.
+_NO_TOKEN = "no-token-is-needed"  # noqa: S105
+
+
+def followed_model(
+    source: ModelSource, resolve: Callable[..., Plan], host: LoadedJob | None = None
+) -> FollowedModel:
+    """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
+
+    The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code. Its
+    environment variables count as unset, and its computed columns are rejected. Its modules and encoders must
+    be listed by the host, and load from the host's folder.
+
+    Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
+    """
+    job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
+    _check_computed(job)
+    _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
+    base = _base_of(job)
+    job = replace(job, served_from=None if host is None else host.document.folder)
+    # Resolving the job requires its tokens, although none of its services start here.
+    job = replace(job, environment=dict.fromkeys(token_variables(job.settings), _NO_TOKEN))
+    plan = resolve(job, source=NoSource(), store=source.store, base=base)
+    for name in job.settings.model.loads:
+        if other := other_source(name, job.document.folder):
+            raise SpecError(
+                f"module {name} of {job.name} differs from {other}, which the servers have already "
+                "loaded; give the changed module another name"
+            )
+    if plan.store is None:
+        raise NoStoreError(f"serving model {job.name}")
+    url = plan.store.url
+    manifest = CheckpointCatalog(open_location(url)).newest_intact()
+    if manifest is None or not manifest.holds_model:
+        raise NoCheckpointError(
+            f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
+            f"trilith train {source.file}, and add its model after the first checkpoint"
+        )
+    plan = plan.fitted(TrainedModel(manifest.description))
+    specs = plan.shard_specs(len(manifest.shards))
+    if found := differences(manifest.description, describe(specs)):
+        raise IncompatibleModelError(printable_url(url), found)
+    return FollowedModel(
+        name=job.name,
+        store=url,
+        features=plan.examples.features,
+        make_model=plan.make_model,
+        # Blocks carry the stored model name, which may differ from the job's name.
+        specs=tuple(replace(spec, model=manifest.model) for spec in specs),
+        added=source.added,
+    )
+
+
+def _check_computed(job: LoadedJob) -> None:
+    if job.settings.computed:
+        raise SpecError(
+            f"{job.name} has computed columns, but running servers cannot load new code; compute the "
+            "values in the client, and read them as plain columns"
+        )
+
+
+def _loads(job: LoadedJob) -> tuple[str, ...]:
+    of_features = (name for one in job.settings.features for name in one.feature().loads)
+    return (*job.settings.model.loads, *of_features)
+
+
+def _check_loads(job: LoadedJob, allowed: Collection[str]) -> None:
+    for name in _loads(job):
+        if name not in allowed:
+            raise SpecError(
+                f"{job.name} runs {name}, but running servers cannot load new code; name it in "
+                "serve.modules of the serving job, and restart that job"
+            )
+
+
+def _base_of(job: LoadedJob) -> ModelSource | None:
+    """Return the job file of the base model, if any. Errors never reveal the contents of local files."""
+    try:
+        source = base_source(job, ErrorLocations(job.document))
+        if source is not None:
+            base = parse_job(
+                source.text, file=source.file, folder=Path(source.folder), environment={}
+            )
+            _check_computed(base)
+            if names := _loads(base):
+                raise SpecError(
+                    f"the base model of {job.name} runs {names[0]}, but running servers cannot load new "
+                    f"code; serve {job.name} as a separate job"
+                )
+    except JobFileError:
+        raise SpecError(
+            f"the base model of {job.name} cannot be read; put its job file on the servers' machines, "
+            "and use no environment variables in it"
+        ) from None
+    return source

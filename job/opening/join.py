@@ -1,0 +1,260 @@
+"""Validate a job's join section, and open the joiner's streams and state."""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.base.clock import SystemClock
+from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
+from trilith.ingest.joiner.spec import ACTION, REQUEST, TIME, JoinSpec, LabelSpec
+from trilith.job.recipe.examples import update_rule
+from trilith.job.recipe.state import tallied_columns
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.join import MOST_PARTITIONS
+from trilith.job.schema.live_sources import EmbeddedLogSource
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.ingest.joiner.process import JoinPlan
+    from trilith.ingest.joiner.store import JoinState
+    from trilith.ingest.sink import EventSink
+    from trilith.ingest.stream.events import Source
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.join import JoinSection
+
+logger = logging.getLogger(__name__)
+
+# A hidden name, which no stream can have.
+JOINER_STATE = ".joined"
+
+
+def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
+    """Return the job's join specification, or None if it has no join. Raises JobFileError."""
+    section = job.settings.join
+    if section is None:
+        return None
+    streams = [section.impressions, section.actions, section.examples]
+    if len({*streams}) < len(streams):
+        errors.reject(
+            ("join",), "impressions, actions and examples share a stream; give each its own"
+        )
+    if section.kafka is not None:
+        from trilith.job.opening.kafka import check_registry
+
+        check_registry(section.kafka, errors, "join", "kafka")
+    with errors.located_at("join"):
+        return JoinSpec(
+            tuple(
+                LabelSpec(
+                    name,
+                    name if label.action is None else label.action,
+                    _microseconds(label.window),
+                    label.value,
+                    label.delay,
+                )
+                for name, label in section.labels.items()
+            ),
+            section.policy,
+            None if section.first_window is None else _microseconds(section.first_window),
+            _microseconds(section.remember),
+            tallied_columns(job),
+        )
+
+
+def _microseconds(seconds: float) -> int:
+    return int(seconds * 1_000_000)
+
+
+def streams_folder(job: LoadedJob) -> Path:
+    """Return the folder of the streams that the job joins or receives events for."""
+    events, join = job.settings.events, job.settings.join
+    path = (None if join is None else join.path) or ("events" if events is None else events.folder)
+    return job.document.path(str(path))
+
+
+def awaits_first_events(job: LoadedJob) -> bool:
+    """Return whether the job's input stream is missing only because the job has not received any events yet."""
+    source = job.settings.source
+    if not isinstance(source, EmbeddedLogSource) or not (job.settings.events or job.settings.join):
+        return False
+    path = job.document.path(source.path)
+    return path.is_relative_to(streams_folder(job)) and not path.exists()
+
+
+@dataclass(frozen=True, slots=True)
+class _Part:
+    """The settings of one of `parts` parallel joiners, which write `partitions` partitions in total."""
+
+    number: int
+    parts: int
+    follow: bool
+    partitions: int
+    saved: JoinState | None
+
+    def written(self, available: int | None = None) -> range:
+        """Return the output partitions that this joiner writes, including all that it wrote in earlier runs.
+
+        available: The number of partitions in the Kafka topic, or None for no limit.
+        """
+        wanted = self.partitions if available is None else min(self.partitions, available)
+        before = 1 if self.saved is None else self.saved.partitions
+        return range(
+            self.number, max(wanted, self.number + (before - 1) * self.parts + 1), self.parts
+        )
+
+
+class _Streams(NamedTuple):
+    """The open input and output streams of a joiner, and the name of the Kafka partitioner, if one is used."""
+
+    impressions: Source
+    actions: Source
+    sinks: Sequence[EventSink]
+    partitioner: str | None = None
+
+
+@contextmanager
+def open_join(
+    job: LoadedJob,
+    part: int = 0,
+    parts: int = 1,
+    *,
+    follow: bool = True,
+    workers: int | None = None,
+) -> Iterator[JoinPlan]:
+    """Open a joiner's streams. Raises JobFileError, SourceError, SinkError, JoinSpecError or JoinStoreError.
+
+    part: The 0-based index of this joiner among `parts`.
+    follow: Wait for new records. Otherwise all windows close at the end of the streams.
+    workers: The number of training workers, or None for the job file's number.
+    """
+    from trilith.ingest.joiner.process import JoinPlan, consumer_of
+    from trilith.ingest.joiner.store import saved_state
+
+    settings = job.settings
+    errors, section = ErrorLocations(job.document), settings.join
+    if not 0 <= part < parts:
+        raise JoinSpecError(f"joiner part {part + 1} of {parts} does not exist; count from 1")
+    spec = join_spec(job, errors)
+    if section is None or spec is None:
+        errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
+    folder, consumer = streams_folder(job), consumer_of(part, parts)
+    state = folder / JOINER_STATE / section.examples
+    others = [one.name for one in state.glob("*")]
+    if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
+        raise JoinStoreError(
+            f"the joiner state in {state} was written with a different number of parts "
+            f"({', '.join(sorted(others))}); run the same number of joiners, or join into a new stream"
+        )
+    workers = workers or max(settings.train.workers, settings.cluster.workers)
+    partitions = section.partitions or min(workers, MOST_PARTITIONS)
+    own = _Part(part, parts, follow, partitions, saved_state(state / consumer))
+    opened = _log_streams if section.kafka is None else _topics
+    with opened(job, section, errors, own) as streams:
+        yield JoinPlan(
+            spec,
+            streams.impressions,
+            streams.actions,
+            streams.sinks[0],
+            state / consumer,
+            memory_bytes=section.memory,
+            commit_every_s=section.commit_every,
+            lateness_us=_microseconds(section.lateness),
+            idle_s=section.idle,
+            max_ahead_us=_microseconds(section.max_ahead),
+            part=part,
+            parts=parts,
+            more_sinks=streams.sinks[1:],
+            partitioned_by=settings.train.metrics.impression_column or REQUEST,
+            partitioner=streams.partitioner,
+            updates=update_rule(job, (REQUEST, ACTION)),
+        )
+
+
+@contextmanager
+def _log_streams(
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    from trilith.ingest.joiner.process import consumer_of
+    from trilith.ingest.log.streams import LogStreams
+    from trilith.ingest.sources.log_source import LogSource
+
+    del errors
+    folder, name = streams_folder(job), consumer_of(part.number, part.parts)
+    source = partial(
+        LogSource, follow=part.follow, skip_lost=section.on_lost == "skip", is_timed=True
+    )
+    with (
+        LogStreams(folder, SystemClock()) as streams,
+        LogStreams(folder / section.examples, SystemClock()) as numbered,
+    ):
+        # A single joiner's first partition is the stream's own log, so adding workers moves no data.
+        yield _Streams(
+            source(folder / section.impressions),
+            source(folder / section.actions),
+            [
+                streams.sink(section.examples, name)
+                if number == 0 and part.parts == 1
+                else numbered.sink(str(number), name)
+                for number in part.written()
+            ],
+        )
+
+
+@contextmanager
+def _topics(
+    job: LoadedJob, section: JoinSection, errors: ErrorLocations, part: _Part
+) -> Iterator[_Streams]:
+    from trilith.ingest.joiner.process import consumer_of
+    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.shared_topic import Share, SharedTopic
+    from trilith.ingest.kafka.sink import KafkaSink
+    from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+    from trilith.job.opening.kafka import client_settings, registry_of
+
+    kafka = section.kafka
+    assert kafka is not None  # noqa: S101  # the caller has checked
+    settings = client_settings(kafka, job.document.folder, errors, "join", "kafka")
+    view = KafkaView(
+        kafka.payload,
+        follow=part.follow,
+        skip_lost=section.on_lost == "skip",
+        vouch=part.follow,
+        registry=registry_of(kafka, job.document.folder, errors, "join", "kafka"),
+        counted_us=TIME,
+    )
+    # Joiners that were started by an earlier release keep their requests, which are in all partitions.
+    is_shared = part.parts > 1 and (part.saved is None or part.saved.partitioner is not None)
+    share = Share(
+        part.number, part.parts, REQUEST, kafka.partitioner, f"trilith-{section.examples}-joiners"
+    )
+
+    def source(name: str) -> Source:
+        topic = KafkaTopic(kafka.servers, name, settings)
+        return SharedTopic(topic, view, share) if is_shared else KafkaTopicSource(topic, view)
+
+    impressions, actions = source(section.impressions), source(section.actions)
+    sink = partial(
+        KafkaSink,
+        KafkaTopic(kafka.servers, section.examples, settings),
+        consumer_of(part.number, part.parts),
+    )
+    first = sink(part.number)
+    if first.topic_partitions < part.partitions:
+        shortage = (
+            f"topic {section.examples} has {first.topic_partitions} partition(s), so only as many workers train; "
+            f"give it {part.partitions}"
+        )
+        if section.partitions is not None:
+            raise SinkError(f"{shortage}, or lower join.partitions")
+        logger.warning("%s", shortage)
+    # Each sink waits for the broker to end the last transaction of its partition.
+    with ThreadPoolExecutor() as threads:
+        more = list(threads.map(sink, part.written(first.topic_partitions)[1:]))
+    yield _Streams(impressions, actions, [first, *more], kafka.partitioner if is_shared else None)

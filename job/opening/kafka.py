@@ -1,0 +1,179 @@
+"""Open a job's Kafka topics: its source, and the topic for impressions."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from typing import TYPE_CHECKING
+
+from trilith.base.local_path import local_path
+from trilith.ingest.joiner.spec import REQUEST
+from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.producer import TopicProducer
+from trilith.ingest.kafka.registry import Registry
+from trilith.ingest.kafka.source import KafkaTopicSource, KafkaView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    import pyarrow as pa
+
+    from trilith.ingest.kafka.payload import PayloadFormat
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.join import JoinKafkaSection
+    from trilith.job.schema.live_sources import KafkaSourceSection as KafkaSection
+    from trilith.job.schema.live_sources import KafkaTlsSection
+
+# Credentials and queries are not allowed, because library errors quote the URL.
+_URL = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(:[0-9]{1,5})?(/[^\s?#@]*)?")
+# The characters allowed in an HTTP header.
+_TOKEN = re.compile(r"[!-~]+")
+
+
+def open_kafka(
+    section: KafkaSection,
+    folder: Path,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    follow: bool,
+) -> KafkaTopicSource:
+    """Open the topic as a source of the given columns. `follow` applies unless the job file sets it.
+
+    Raises JobFileError, or SourceError if the broker or registry is unreachable or the topic does not exist.
+    """
+    return KafkaTopicSource(
+        KafkaTopic(
+            section.servers, section.topic, client_settings(section, folder, errors, "source")
+        ),
+        KafkaView(
+            payload=section.payload,
+            columns=tuple(columns),
+            follow=follow if section.follow is None else section.follow,
+            begin=section.begin,
+            skip_lost=section.on_lost == "skip",
+            registry=registry_of(section, folder, errors, "source"),
+        ),
+    )
+
+
+def open_producer(
+    section: JoinKafkaSection, topic: str, folder: Path, errors: ErrorLocations
+) -> Callable[[pa.RecordBatch], None]:
+    """Return a function that appends records to a topic of the joiner's broker. Raises JobFileError.
+
+    The function raises SinkError if the broker rejects the records.
+    """
+    settings = client_settings(section, folder, errors, "join", "kafka")
+    # Trilith registers no schemas, and its Avro and Protobuf readers also accept JSON.
+    payload: PayloadFormat = "json"
+    if section.payload == "msgpack" or section.payload == "arrow":
+        payload = section.payload
+    return TopicProducer(
+        KafkaTopic(section.servers, topic, settings), payload, REQUEST, section.partitioner
+    ).append
+
+
+def registry_of(
+    section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
+) -> Registry | None:
+    """Return the schema registry of the section at key path `place`, or None. Raises JobFileError."""
+    check_registry(section, errors, *place)
+    own, place = section.registry, (*place, "registry")
+    if own is None:
+        return None
+    # By default the client would use its own CA bundle instead of the system's.
+    machine = ssl.get_default_verify_paths()
+    authorities = machine.cafile or machine.capath
+    settings = {"ssl.ca.location": authorities} if authorities else {}
+    settings |= _tls_files(own.tls, folder, errors, place)
+    if own.username is not None:
+        settings["basic.auth.user.info"] = f"{own.username}:{own.password}"
+    if own.token is not None:
+        settings |= {
+            "bearer.auth.credentials.source": "STATIC_TOKEN",
+            "bearer.auth.token": own.token.strip(),
+            # The client requires both settings, although only Confluent Cloud uses them.
+            "bearer.auth.logical.cluster": "",
+            "bearer.auth.identity.pool.id": "",
+        }
+    return Registry(own.url, settings | (own.settings or {}), ".".join(place), own.max_record_bytes)
+
+
+def check_registry(
+    section: KafkaSection | JoinKafkaSection, errors: ErrorLocations, *place: str
+) -> None:
+    """Raise JobFileError if the payload and registry settings at key path `place` are inconsistent."""
+    own, at = section.registry, (*place, "registry")
+    has_schemas = section.payload in ("avro", "protobuf")
+    if own is None:
+        if has_schemas:
+            errors.reject(
+                (*place, "payload"),
+                f"{section.payload} messages need a schema registry; add registry: {{url: …}}",
+            )
+        return
+    if not has_schemas:
+        errors.reject(
+            at,
+            f"a schema registry is for payload: avro and payload: protobuf, not {section.payload}; "
+            "change the payload, or remove the registry",
+        )
+    urls = [one.strip() for one in own.url.split(",")]
+    if not all(map(_URL.fullmatch, urls)):
+        errors.reject(
+            (*at, "url"),
+            "the registry URL should be like https://HOST:PORT, with an optional path; give "
+            "credentials as username and password, or token",
+        )
+    if own.tls is not None and not all(one.startswith("https:") for one in urls):
+        errors.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
+    if (own.username is None) != (own.password is None):
+        errors.reject(at, "the registry has only one of username and password; give both")
+    if own.username is not None and own.token is not None:
+        errors.reject(at, "the registry has both a username and a token; leave one of them out")
+    # Secret files usually end with a newline.
+    if own.token is not None and not _TOKEN.fullmatch(own.token.strip()):
+        errors.reject(
+            (*at, "token"),
+            "the token contains spaces or non-ASCII characters; give only the token, without `Bearer`",
+        )
+
+
+def client_settings(
+    section: KafkaSection | JoinKafkaSection, folder: Path, errors: ErrorLocations, *place: str
+) -> dict[str, str]:
+    """Return the librdkafka settings of the job file section at key path `place`. Raises JobFileError."""
+    found = _tls_files(section.tls, folder, errors, place)
+    if section.sasl is not None:
+        found["sasl.mechanism"] = section.sasl.mechanism
+        found["sasl.username"] = section.sasl.username
+        found["sasl.password"] = section.sasl.password
+    if found or section.tls is not None:
+        layers = ["sasl"] * (section.sasl is not None) + [
+            "ssl" if section.tls is not None else "plaintext"
+        ]
+        found["security.protocol"] = "_".join(layers)
+    return {**found, **(section.settings or {})}
+
+
+def _tls_files(
+    tls: KafkaTlsSection | None, folder: Path, errors: ErrorLocations, place: Sequence[str]
+) -> dict[str, str]:
+    if tls is None:
+        return {}
+    files = {
+        "ssl.ca.location": tls.ca,
+        "ssl.certificate.location": tls.cert,
+        "ssl.key.location": tls.key,
+    }
+    found = {}
+    for name, file in files.items():
+        if file is None:
+            continue
+        path = local_path(file, folder)
+        found[name] = str(path)
+        if not path.is_file():
+            errors.reject((*place, "tls"), f"there is no file {path}")
+    return found

@@ -1,0 +1,129 @@
+"""Create the file reader for a source section."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from trilith.ingest.sources import click_logs
+from trilith.ingest.sources.delimited import DelimitedReader
+from trilith.ingest.sources.delimited_text import DelimitedFormat
+from trilith.ingest.sources.jsonl import JsonLinesReader
+from trilith.ingest.sources.last_line import LastLines
+from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
+from trilith.ingest.sources.text_members import with_members
+from trilith.job.schema.columns import number_columns
+from trilith.job.schema.sources import (
+    ArrowSource,
+    AvazuSource,
+    CriteoSource,
+    CsvSource,
+    JsonlSource,
+    ParquetSource,
+    TsvSource,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from trilith.ingest.sources.reader import Reader
+    from trilith.job.schema.job_file import LoadedJob
+
+    FilesSection = (
+        CsvSource
+        | TsvSource
+        | JsonlSource
+        | ParquetSource
+        | ArrowSource
+        | CriteoSource
+        | AvazuSource
+    )
+
+
+def reader_of_job(job: LoadedJob, columns: list[str]) -> Reader:
+    """Return a reader for the given columns of a job's source files."""
+    section: Any = job.settings.source
+    # With a store, a later run may resume the file, so an unterminated last line is not final.
+    are_final = job.settings.store is None and not section.follow
+    return reader_of(section, columns, numbers=number_columns(job), are_final=are_final)
+
+
+def reader_of(
+    section: FilesSection,
+    columns: list[str],
+    *,
+    numbers: Collection[str] = (),
+    known: Sequence[str] = (),
+    are_final: bool = False,
+) -> Reader:
+    """Return a reader for the files of a source section.
+
+    numbers: The columns to parse as numbers.
+    known: Extra column names that help to recognize the header.
+    are_final: Whether to read a last line that has no newline.
+    """
+    last_lines = LastLines(are_final=are_final)
+    match section:
+        case CsvSource() | TsvSource():
+            return with_members(
+                partial(
+                    _delimited_reader,
+                    _delimited_format(section),
+                    known,
+                    NumberNormalizer(numbers, NumberSeparators(section.decimal, section.thousands)),
+                    last_lines,
+                ),
+                columns,
+            )
+        case JsonlSource():
+            return JsonLinesReader(
+                select=columns,
+                types=section.columns,
+                max_record_bytes=section.max_record_bytes,
+                last_lines=last_lines,
+            )
+        case ParquetSource(read_with="ray_data"):
+            from trilith.ingest.sources.ray_data import RayDataParquetReader
+
+            return RayDataParquetReader(select=columns)
+        case ParquetSource():
+            from trilith.ingest.sources.columnar import ParquetReader
+
+            return ParquetReader(select=columns)
+        case ArrowSource():
+            from trilith.ingest.sources.columnar import ArrowReader
+
+            return ArrowReader(select=columns)
+        case CriteoSource():
+            return click_logs.criteo_reader()
+        case AvazuSource():
+            return click_logs.AvazuReader()
+
+
+def _delimited_reader(
+    file_format: DelimitedFormat,
+    known: Sequence[str],
+    numbers: NumberNormalizer,
+    last_lines: LastLines,
+    select: Sequence[str],
+) -> Reader:
+    return DelimitedReader(
+        file_format, select=select, known=known, numbers=numbers, last_lines=last_lines
+    )
+
+
+def _delimited_format(section: CsvSource | TsvSource) -> DelimitedFormat:
+    # A delimiter of several characters cannot be combined with quotes: quoting is off by default.
+    quote = section.quote
+    if len(section.delimiter) > 1 and "quote" not in section.model_fields_set:
+        quote = None
+    return DelimitedFormat(
+        delimiter=section.delimiter,
+        columns=section.columns,
+        header=section.header,
+        quote=quote,
+        newlines_in_values=section.newlines_in_values,
+        typed_header=section.typed_header,
+        encoding=section.encoding,
+        max_record_bytes=section.max_record_bytes,
+    )

@@ -1,0 +1,371 @@
+"""Resolve a job file's train, serve, store, init_from and cluster sections into run-time settings."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.redaction import ALMOST_A_URL, is_almost_a_url, printable_url
+from trilith.base.section import as_written
+from trilith.base.units import format_duration
+from trilith.job.opening.access import LAST_PORT, access, host_and_port
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.examples import heads_of, unique_events
+from trilith.job.schema.columns import logged_position
+from trilith.job.schema.document import url_or_path
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.models.recommender import RecommenderModel
+from trilith.ps.store.settings import InitFromSection, StoreSection
+from trilith.worker.stream.replay import ReplaySpec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import pyarrow as pa
+
+    from trilith.job.plan import Plan
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.serving.config import ImpressionSettings, ServingConfig
+
+# A compactor with less memory would read and write a few rows at a time.
+_LEAST_COMPACTOR_BYTES = 1 << 20
+
+# Resources that have their own key. Ray does not accept them as custom resources.
+_NAMED_RESOURCES = {"CPU": "num_cpus", "memory": "memory"}
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessCounts:
+    """Process counts that override the job file. None keeps the job file's value."""
+
+    shards: int | None = None
+    standbys: int | None = None
+    workers: int | None = None
+    replicas: int | None = None
+
+
+def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> TrainSection:
+    """Resolve the train section. `timed` means that events have timestamps. Raises JobFileError."""
+    train, loss = job.settings.train, Defaults(job).loss
+    heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
+    heads = heads or (("", loss.of_numbers),)
+    negatives = job.settings.negatives
+    is_recommender = isinstance(job.settings.model, RecommenderModel)
+    with errors.located_at("train", "metrics"):
+        metrics = replace(
+            train.metrics,
+            impressions=train.metrics.impression_column is not None
+            or job.settings.explode is not None
+            or (negatives is not None and negatives.draw is not None),
+            # Durations are meaningless if time is only the record order.
+            frozen_s=train.metrics.frozen_s
+            if timed and not is_recommender and not all(numbers for _, numbers in heads)
+            else None,
+            of_numbers=loss.of_numbers,
+            has_labels=not is_recommender,
+            top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
+            heads=heads if loss.heads else (),
+        )
+    if train.initial_bias is not None and (loss.of_numbers or loss.heads):
+        errors.reject(
+            ("train", "initial_bias"),
+            f"found {train.initial_bias}, but with label.loss {loss.name} predictions begin at the mean of the labels "
+            "so far; leave it out",
+        )
+    if train.max_wait_s < 1:
+        errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
+    if train.max_jump_s == 0:
+        errors.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
+    stages, source = job.settings.stages, job.settings.source
+    if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
+        errors.reject(
+            ("train", "replay"),
+            "replay cannot be used with a Kafka source, because replay needs a second reader; write "
+            "the examples to a log (join, or `trilith events append`) and train on that, or leave "
+            "replay out",
+        )
+    share: Any = train.replay
+    sources = {"history": stages and stages.history, "live": source}
+    return replace(
+        train,
+        batch_size=Defaults(job).batch_size,
+        padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
+        predicts=job.settings.model.predicts,
+        compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,
+        grain=train.grain or "batch",
+        passes=train.passes if stages is None else stages.passes,
+        metrics=metrics,
+        # Time derived from record order cannot jump.
+        max_jump_s=train.max_jump_s if timed else None,
+        quarantine=train.quarantine and job.document.folder / train.quarantine,
+        lateness_s=getattr(source, "lateness", None) if timed else None,
+        replay=None if share is None else ReplaySpec(share),
+        unique=unique_events(job, errors),
+    )
+
+
+def serve_section(
+    job: LoadedJob, errors: ErrorLocations, replicas: int | None = None
+) -> ServingConfig:
+    """Resolve the job file's `serve` section into a serving configuration. Raises JobFileError.
+
+    replicas: Overrides the job's total number of replicas.
+    """
+    serve = job.settings.serve
+    replicas = serve.replicas * serve.parts if replicas is None else replicas
+    if serve.parts > 1 and serve.is_multiprocess:
+        errors.reject(
+            ("serve", "processes"),
+            f"found {serve.processes}; with serve.parts, each server has one process: leave it out, and "
+            "raise serve.replicas",
+        )
+    if serve.sync_interval_s == 0:
+        errors.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
+    host, port = host_and_port(serve.listen)
+    metrics_host, metrics_port = (
+        ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
+    )
+    http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
+    for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
+        if first + replicas - 1 > LAST_PORT:
+            errors.reject(
+                ("serve", key),
+                f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
+                "choose a lower one, or 0 for any free ones",
+            )
+    if serve.random_share and job.settings.model.kind == "recommender":
+        errors.reject(
+            ("serve", "random_share"),
+            "the model kind recommender serves no random slates; leave it out, or use a model with a label",
+        )
+    reached = access(job, errors, "serve", serve)
+    with errors.located_at("serve"):
+        found = replace(
+            serve,
+            replicas=replicas,
+            host=host,
+            port=port,
+            http_host=http_host,
+            http_port=http_port,
+            metrics_host=metrics_host,
+            metrics_port=metrics_port,
+            # Threads that wait for embeddings leave the CPU free for other predictions.
+            parallel_predictions=serve.threads if serve.parts > 1 else 1,
+            tracing=job.settings.tracing,
+            impressions=_impressions(job),
+            **reached,
+        )
+    _check_impressions(job, errors)
+    return found
+
+
+def _impressions(job: LoadedJob) -> ImpressionSettings | None:
+    """Resolve `serve.impressions`. A job with a history logs that history's time column too."""
+    section, time = job.settings.serve.impressions, job.settings.event_time
+    if section is None:
+        return None
+    section = replace(
+        section,
+        has_random_share=job.settings.serve.random_share is not None,
+        ignores_position=bool(logged_position(job)),
+    )
+    join = job.settings.join
+    if time is None or job.settings.stages is None or join is None or join.kafka:
+        return section
+    return replace(section, time_column=time.column)
+
+
+def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
+    """Raise JobFileError if impressions cannot be logged as configured."""
+    section = job.settings.serve.impressions
+    if section is None:
+        return
+    join = job.settings.join
+    kafka = None if join is None else join.kafka
+    if job.settings.events is None and kafka is None:
+        errors.reject(
+            ("serve", "impressions"),
+            "logging impressions needs a place to write the stream: add events: {path: events}, or "
+            "join.kafka for a topic",
+        )
+    columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
+    if section.item is not None and section.item not in columns:
+        errors.reject(
+            ("serve", "impressions", "item"),
+            f"no feature reads a column {section.item}{did_you_mean(section.item, sorted(columns))}",
+        )
+    from trilith.serving.server.impressions import ITEM, RESERVED, SERVED_RANDOMLY
+
+    reserved = RESERVED | {SERVED_RANDOMLY} if job.settings.serve.random_share else RESERVED
+    taken = sorted(reserved & columns) or ([ITEM] if ITEM in columns - {section.item} else [])
+    if taken:
+        errors.reject(
+            ("serve", "impressions"),
+            f"a feature reads a column {taken[0]}, which is a reserved name in a stream of impressions; "
+            + ("set item: item, or rename it" if taken == [ITEM] else "rename it"),
+        )
+
+
+def impressions_topic(
+    job: LoadedJob, errors: ErrorLocations
+) -> Callable[[], Callable[[pa.RecordBatch], None]] | None:
+    """Return a factory for the Kafka producer of impressions, or None if they do not go to Kafka."""
+    section, join = job.settings.serve.impressions, job.settings.join
+    if section is None or join is None or join.kafka is None:
+        return None
+    from trilith.job.opening.kafka import open_producer
+
+    return partial(open_producer, join.kafka, section.stream, job.document.folder, errors)
+
+
+def store_section(
+    job: LoadedJob, errors: ErrorLocations, url: str | None = None
+) -> StoreSection | None:
+    """Resolve the store section, or return None if the job has no store. Raises JobFileError.
+
+    url: Overrides the job's store. A path is relative to the working directory.
+    """
+    section = job.settings.store
+    if url is not None:
+        if not url:
+            errors.reject(("store", "url"), "the store's URL is empty; give a folder or URL")
+        url_or_path(url, Path.cwd())  # rejects an invalid path before it enters the section
+        section = StoreSection(url) if section is None else replace(section, url=url)
+    if section is None:
+        return None
+    if is_almost_a_url(section.url):
+        errors.reject(("store", "url"), f"found {printable_url(section.url)}, which {ALMOST_A_URL}")
+    interval_s = job.settings.serve.sync_interval_s
+    every_s = section.interval_s(interval_s)
+    if every_s < interval_s or every_s == 0:
+        errors.reject(
+            ("store", "checkpoint_every"),
+            f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
+            f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
+        )
+    for name, limit in as_written(section.keep).items():
+        if limit == 0:
+            errors.reject(
+                ("store", "keep", name),
+                "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
+                "limit",
+            )
+    memory_bytes = section.compact_after.memory_bytes
+    if memory_bytes < _LEAST_COMPACTOR_BYTES:
+        errors.reject(
+            ("store", "compact_after", "memory"),
+            f"found {memory_bytes} bytes; set it to 1MiB or more, 512MiB is usual",
+        )
+    folder = job.document.folder if url is None else Path.cwd()
+    return replace(section, url=_store_url(folder, section.url))
+
+
+def init_section(
+    job: LoadedJob, errors: ErrorLocations, store: StoreSection | None, url: str | None
+) -> InitFromSection | None:
+    """Return the checkpoint from which a new model is warm-started, or None. Raises JobFileError.
+
+    store: The job's own checkpoint store.
+    url: Overrides init_from. A path is relative to the working directory.
+    """
+    section = job.settings.init_from
+    if url is not None:
+        plan = InitFromSection(url_or_path(url, Path.cwd()))
+    elif section is not None:
+        checkpoint = None if section.checkpoint is None else str(section.checkpoint)
+        plan = replace(
+            section, url=url_or_path(section.url, job.document.folder), checkpoint=checkpoint
+        )
+    else:
+        return None
+    if store is None:
+        errors.reject(
+            ("init_from",),
+            "a warm start needs a store to copy the initial weights into; add store: {url: ...}",
+        )
+    if os.path.realpath(plan.url) == os.path.realpath(store.url):
+        errors.reject(
+            ("init_from", "store"),
+            "init_from is the job's own store, from which it resumes automatically; give the new model "
+            "a store of its own, or leave init_from out",
+        )
+    return plan
+
+
+def cluster_section(
+    job: LoadedJob, errors: ErrorLocations, spread: ProcessCounts | None = None
+) -> ClusterSection:
+    """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
+    section, train = job.settings.cluster, job.settings.train
+    if spread is not None and train.grain == "example":
+        errors.reject(
+            ("train", "grain"),
+            "found example; per-example updates need a single shard in the same process, but on a "
+            "cluster each shard has its own process: set grain: batch, or run without --cluster",
+        )
+    wanted = spread or ProcessCounts()
+    if section.start_timeout_s == 0:
+        errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
+    _check_resources(section, errors)
+    copies = section.replicas if wanted.replicas is None else wanted.replicas
+    return replace(
+        section,
+        shards=_first_given(wanted.shards, section.shards, train.shards),
+        standbys=_first_given(wanted.standbys, section.standbys, train.standbys),
+        workers=_first_given(wanted.workers, section.workers),
+        replicas=None if copies is None else copies * job.settings.serve.parts,
+    )
+
+
+def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
+    """Raise JobFileError if the job cannot run on a cluster."""
+    if plan.store is None:
+        errors.reject(
+            ("store",),
+            "is missing; on a cluster, failed processes recover from the checkpoint store: add store: "
+            "{url: ...} that every machine reaches, or give --store URL",
+        )
+    if plan.store.url.startswith("memory:"):
+        errors.reject(
+            ("store", "url"),
+            f"found {printable_url(plan.store.url)}, which is in the memory of one process; on a cluster every "
+            "machine must reach the store: name a shared folder, s3://... or the like",
+        )
+    if plan.closes_loop and plan.events is not None and plan.events.listen.endswith(":0"):
+        errors.reject(
+            ("events", "listen"),
+            f"found {plan.events.listen}; on a cluster the service must keep its port across restarts: "
+            "give it a port, 8600 is usual",
+        )
+    if plan.events is not None and plan.streams != plan.events.folder:
+        errors.reject(
+            ("join", "path"),
+            f"join.path differs from events.path, {plan.events.folder}, which the job's processes read "
+            "on a cluster: leave it out",
+        )
+
+
+def _store_url(folder: Path, text: str) -> str:
+    found = url_or_path(text, folder)
+    return found if found == text else os.path.normpath(found)
+
+
+def _check_resources(section: ClusterSection, errors: ErrorLocations) -> None:
+    for role in fields(section.resources):
+        needs: ResourcesSection = getattr(section.resources, role.name)
+        for name in needs.custom:
+            if name in _NAMED_RESOURCES:
+                errors.reject(
+                    ("cluster", "resources", role.name, "custom", name),
+                    f"this name is not a custom resource; give it as {_NAMED_RESOURCES[name]}",
+                )
+
+
+def _first_given(*numbers: int | None) -> int:
+    return next(number for number in numbers if number is not None)

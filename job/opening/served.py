@@ -1,0 +1,56 @@
+"""Decide what the metrics of a closed loop measure: the served predictions, and the clicks earned."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.ingest.joiner.spec import SCORE
+from trilith.job.opening.feedback import reads_examples
+from trilith.job.recipe.examples import draws_negatives
+from trilith.job.schema.columns import logged_position, named_columns
+from trilith.model.served_scores import ServedScores
+from trilith.worker.metrics.spec import LoopSpec
+
+if TYPE_CHECKING:
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.worker.metrics.spec import MetricsSpec
+
+
+def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> ServedScores | None:
+    """Return the reader of logged predictions if the job follows its own joiner's examples, or else None.
+
+    A run that reads the examples to their end, as `trilith compare` does, measures another model than the one
+    that served them. `follow` applies unless the job file sets source.follow.
+    """
+    settings = job.settings
+    if settings.join is None or not reads_examples(job, settings.join):
+        return None
+    own = getattr(settings.source, "follow", None)
+    if not (follow if own is None else own) or not metrics.has_labels:
+        return None
+    # Drawn negatives and the items of a list would repeat the score of their record.
+    if draws_negatives(job) or settings.explode is not None or SCORE in named_columns(job):
+        return None
+    from trilith.serving.server.impressions import MODEL
+
+    of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
+    held = ((name, one) for name, one in logged_position(job).items() if not isinstance(one, str))
+    return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
+
+
+def loop_of(job: LoadedJob) -> LoopSpec | None:
+    """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples."""
+    settings, join, logged = job.settings, job.settings.join, job.settings.serve.impressions
+    if join is None or not reads_examples(job, join) or draws_negatives(job):
+        return None
+    trained = [one.column for one in (settings.label, *(settings.labels or ())) if one is not None]
+    name = next(name for name in (*trained, *join.labels) if name in join.labels)
+    label, first_s, pending_s = join.labels[name], join.first_window or 0.0, 0.0
+    adds_late = label.value in ("occurred", "first")
+    if join.policy == "fake_negatives":
+        pending_s = label.window
+    elif join.policy == "two_windows" and label.window > first_s and adds_late:
+        pending_s = max(one.window for one in join.labels.values()) - first_s
+    names_items = logged is None or logged.item is not None
+    logs_all = logged is not None and logged.top is None
+    return LoopSpec(name, pending_s, adds_late, names_items, logs_all)

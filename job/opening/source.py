@@ -1,0 +1,327 @@
+"""Open the source section of a job as a Source."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.kafka.payload import is_of_message
+from trilith.ingest.sources.constant_columns import ConstantColumnsReader
+from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.files import would_find
+from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.missing_columns import missing_columns
+from trilith.ingest.sources.movielens import open_movielens, open_movietweetings
+from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.sources.stored_columns import column_names
+from trilith.ingest.sources.synthetic import (
+    ClickStreamSpec,
+    SyntheticClicks,
+    WideStreamSpec,
+    WideSyntheticClicks,
+)
+from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
+from trilith.ingest.stream.events import COUNTER
+from trilith.job.opening.events import events_address, events_section
+from trilith.job.opening.reader import reader_of, reader_of_job
+from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.schema.columns import logged_position, reject_absent
+from trilith.job.schema.document import url_or_path
+from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
+from trilith.model.arrow import is_list
+from trilith.model.event_time import EventTimeSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.events_service.served_log import ServedLogSource
+    from trilith.ingest.sources.columnar import ColumnarReader
+    from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.log_source import LogSource
+    from trilith.ingest.sources.reader import Reader
+    from trilith.ingest.sources.tables.lake_table import LakeTable
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+
+
+class NoSource:
+    """An empty data source, for processes that load a job's configuration but read no data."""
+
+    def partitions(self) -> Sequence[str]:
+        return ()
+
+    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
+        """Raise SourceError, because there is nothing to read."""
+        raise SourceError(partition, begin, "cannot read records: the job's source was not opened")
+
+
+def open_source(
+    job: LoadedJob,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool = False,
+    events_at: str | None = None,
+) -> Source:
+    """Open a job's data source. Raises JobFileError, or SourceError if there is nothing to read.
+
+    columns: The required columns. also: Optional columns, which are read if present.
+    follow: Wait for new records, unless the job file says otherwise.
+    events_at: Read the job's streams through the events service at this host:port, not from disk.
+    """
+    section = job.settings.source
+    order_by = getattr(section, "order_by", None)
+    wanted = [*columns, *filter(None, [order_by])]
+    with errors.located_at("source"):
+        path = source_path(job) or ""
+        match section:
+            case MovieLensSource():
+                return open_movielens(path, order_by=order_by)
+            case MovieTweetingsSource():
+                return open_movietweetings(path, order_by=order_by)
+            case ClickStreamSpec():
+                return SyntheticClicks(section)
+            case WideStreamSpec():
+                return WideSyntheticClicks(section)
+            case EmbeddedLogSource():
+                return _open_log(
+                    job, section, wanted, errors, also=also, follow=follow, events_at=events_at
+                )
+            case KafkaSourceSection():
+                from trilith.job.opening.kafka import open_kafka
+
+                both = [*wanted, *also, COUNTER]
+                topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
+                _check_columns(job, wanted, topic.known_columns(), errors)
+                return topic
+        _check_own_files(job, path, errors)
+        wanted = list(dict.fromkeys(wanted))
+        plain = reader_of_job(job, wanted)
+        if isinstance(section, ParquetSource):
+            table = _table(section, path, wanted)
+            if table is not None:
+                return _open_table(job, section, table, wanted, errors, also)
+        find = DataFileFinder(path)
+        if also:
+            plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
+        if section.follow:
+            _check_follow(job, errors)
+        keys = _needed(job, wanted, errors)
+        # For a followed source, use the files known at the time of the call.
+        reader: Reader = RelatedFilesReader(
+            plain, wanted, keys, lambda: files if live is None else live.files
+        )
+        reader = ConstantColumnsReader(reader, wanted)
+        live = FollowedFiles(reader, find) if section.follow else None
+        files = live.files if live is not None else find()
+        missing, known = (
+            missing_columns(files, plain, _required(job, wanted)) if files else ((), ())
+        )
+    if missing:
+        reject_absent(job, missing[0], known, errors)
+    if job.settings.train.metrics.group_by and job.settings.explode is None and files:
+        _check_groups(job, reader, files[0], errors)
+    if live is not None:
+        return live
+    return FileSource(files, _ordered(job, reader, errors), find)
+
+
+def _required(job: LoadedJob, wanted: Sequence[str]) -> list[str]:
+    """Return the columns that files must have. The history of a closed loop may lack the position."""
+    optional = {} if job.settings.stages is None else logged_position(job)
+    return [name for name in wanted if name not in optional]
+
+
+def _ordered(job: LoadedJob, reader: Reader, errors: ErrorLocations) -> Reader:
+    order_by = getattr(job.settings.source, "order_by", None)
+    if order_by is None:
+        return reader
+    time = event_time_of(job, errors)
+    by_time = time if isinstance(time, EventTimeSpec) and time.column == order_by else None
+    return OrderedReader(reader, order_by, by_time)
+
+
+def _table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
+    """Open the source as a Delta or Iceberg table, or return None if it consists of plain files."""
+    from trilith.ingest.sources.tables.opening import open_catalog_table, open_table, table_around
+
+    if section.catalog is not None:
+        return open_catalog_table(section.path, section.catalog)
+    return open_table(path) or (None if section.follow else table_around(path, wanted))
+
+
+def _open_table(
+    job: LoadedJob,
+    section: ParquetSource,
+    table: LakeTable,
+    wanted: Sequence[str],
+    errors: ErrorLocations,
+    also: Sequence[str],
+) -> Source:
+    """Open a Delta or Iceberg table as a source that reads the table's current data files."""
+    from trilith.ingest.sources.tables.source import TableSource
+
+    if section.follow:
+        errors.reject(
+            ("source", "follow"),
+            "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "
+            "train again when it has grown",
+        )
+    known = column_names(table.schema)
+    for name in table.lacking(_required(job, wanted)):
+        reject_absent(job, name, known, errors)
+    wanted = [*wanted, *(name for name in also if name in known)]
+    time = event_time_of(job, errors)
+    return TableSource(
+        table,
+        wanted,
+        opener=cast("ColumnarReader", reader_of(section, wanted)).opener,
+        ordered=lambda reader: _ordered(job, reader, errors),
+        event_time=time if isinstance(time, EventTimeSpec) else None,
+        reopen=partial(_table, section, source_path(job) or "", wanted),
+    )
+
+
+def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
+    known: set[str] = set()
+    for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
+        with suppress(SourceError):
+            known.update(reader.columns(file))
+    return [name for name in names if name in known]
+
+
+def _needed(job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:
+    time = event_time_of(job, errors)
+    names = {
+        *label_of(job, errors).columns,
+        *([time.column] if isinstance(time, EventTimeSpec) else []),
+    }
+    return [name for name in wanted if name in names] or wanted
+
+
+def _check_own_files(job: LoadedJob, source: str, errors: ErrorLocations) -> None:
+    """Raise JobFileError if the source's path also matches the job's quarantine file or checkpoint store."""
+    settings, folder = job.settings, job.document.folder
+    quarantine, store = settings.train.quarantine, settings.store
+    if quarantine is not None and would_find(source, folder / quarantine):
+        errors.reject(
+            ("train", "quarantine"),
+            "the quarantine file is among the files that source reads, so the next run would train on "
+            "it; name a file elsewhere",
+        )
+    url = "" if store is None else url_or_path(store.url, folder)
+    if url and "://" not in url and would_find(source, Path(url, "blocks", "block")):
+        errors.reject(
+            ("store", "url"),
+            "the store is among the files that source reads, so checkpoints would be read as events; "
+            "name a folder elsewhere",
+        )
+
+
+def _check_follow(job: LoadedJob, errors: ErrorLocations) -> None:
+    """Reject `order_by` and `passes > 1` for a source that keeps waiting for new records."""
+    if getattr(job.settings.source, "order_by", None) is not None:
+        errors.reject(
+            ("source", "order_by"),
+            "a followed source cannot be sorted; remove order_by, or set source.follow: false",
+        )
+    if job.settings.train.passes > 1:
+        errors.reject(
+            ("train", "passes"),
+            "a followed source has no end, so it cannot be read more than once; set train.passes: 1, "
+            "or source.follow: false",
+        )
+
+
+def _open_log(
+    job: LoadedJob,
+    section: EmbeddedLogSource,
+    columns: list[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str],
+    follow: bool,
+    events_at: str | None,
+) -> LogSource | ServedLogSource:
+    path = source_path(job) or ""
+    if "://" in path:
+        errors.reject(("source", "path"), "an event log must be a local folder, not a URL")
+    follow = follow if section.follow is None else section.follow
+    if follow:
+        _check_follow(job, errors)
+    names, skip_lost = list(dict.fromkeys([*columns, *also, COUNTER])), section.on_lost == "skip"
+    folder, events = Path(os.path.normpath(path)), events_section(job, errors)
+    source: LogSource | ServedLogSource
+    if (
+        events_at is None
+        or events is None
+        or folder.parent != Path(os.path.normpath(events.folder))
+    ):
+        from trilith.ingest.sources.log_source import LogSource
+
+        source = LogSource(
+            Path(path), names, follow=follow, begin=section.begin, skip_lost=skip_lost
+        )
+    else:
+        from trilith.ingest.events_service.served_log import ServedLogSource
+
+        source = ServedLogSource(
+            events_address(events, events_at),
+            folder.name,
+            names,
+            follow=follow,
+            begin=section.begin,
+            skip_lost=skip_lost,
+        )
+    _check_columns(job, columns, source.known_columns(), errors)
+    return source
+
+
+def _check_columns(
+    job: LoadedJob, columns: Sequence[str], known: Sequence[str], errors: ErrorLocations
+) -> None:
+    """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
+
+    If the stream comes from logged impressions, feature columns are not checked, because clients may omit
+    features.
+    """
+    sent: set[str] = set()
+    if job.settings.join is not None and job.settings.serve.impressions is not None:
+        sent = {getattr(one, "column", None) or one.name for one in job.settings.features}
+        sent.update(name for one in (job.settings.computed or {}).values() for name in one.of)
+    missing = [
+        name
+        for name in columns
+        if known and name not in known and name not in sent and not is_of_message(name)
+    ]
+    if missing:
+        reject_absent(job, missing[0], known, errors)
+
+
+def _check_groups(job: LoadedJob, reader: Reader, file: DataFile, errors: ErrorLocations) -> None:
+    """Reject a metrics group_by column that holds lists in the file's first records."""
+    try:
+        head = reader.head(file)
+    except SourceError:
+        return
+    if head is None:
+        return
+    kinds = {field.name: field.type for field in head.columns.schema}
+    for name in job.settings.train.metrics.group_by:
+        if name in kinds and is_list(kinds[name]):
+            errors.reject(
+                ("train", "metrics", "group_by"),
+                f"found {name}, which holds lists; name a column with one value for each example",
+            )
+
+
+def source_path(job: LoadedJob) -> str | None:
+    path: str | None = getattr(job.settings.source, "path", None)
+    return None if path is None else url_or_path(path, job.document.folder)

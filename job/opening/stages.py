@@ -1,0 +1,196 @@
+"""Open a job's historical data followed by its live source, so that each event is read exactly once."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, NoReturn
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
+from trilith.job.opening.source import open_source
+from trilith.job.recipe.examples import drawn_items, event_time_of, feature_spec, update_rule
+from trilith.job.recipe.feature_slots import feature_slots
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.model.event_time import OffsetClock
+from trilith.model.explode import LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.ingest.stream.events import Source
+    from trilith.job.schema.document import KeyPath
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.sources import StagesSection
+    from trilith.model.event_time import EventTimeSpec
+
+_US = 1_000_000
+_HISTORY = ("stages", "history")
+
+
+class _HistoryErrors(ErrorLocations):
+    """An error locator that reports problems with the historical source under the key stages.history."""
+
+    @contextmanager
+    def located_at(self, *path: str | int) -> Iterator[None]:
+        with super().located_at(*_in_history(path)):
+            yield
+
+    def reject(self, path: KeyPath, message: str) -> NoReturn:
+        super().reject(_in_history(path), message)
+
+
+def open_staged(
+    job: LoadedJob,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool,
+    events_at: str | None = None,
+) -> Source:
+    """Open a job's source. If the job has historical data (stages.history), that data is read first."""
+    section = job.settings.stages
+    source = open_with_negatives(
+        job, columns, errors, also=also, follow=follow, events_at=events_at
+    )
+    if section is None:
+        return source
+    event_time = check_stages(job, errors)
+    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
+    past, of_past = _as_source(job, section), _HistoryErrors(job.document)
+
+    def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
+        return open_with_negatives(
+            past, wanted, of_past, also=also, follow=False, events_at=events_at
+        )
+
+    def boundary_us() -> int:
+        if until_us is not None:
+            return until_us
+        max_jump_s = job.settings.train.max_jump_s
+        max_jump_us = None if max_jump_s is None else round(max_jump_s * _US)
+        return newest_event_time(open_history([event_time.column]), event_time, max_jump_us)
+
+    history: Source
+    try:
+        history = open_history(columns, also)
+    except SourceError as error:
+        history = AbsentHistory(error)
+    return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
+
+
+def check_stages(
+    job: LoadedJob, errors: ErrorLocations, *, on_cluster: bool = False
+) -> EventTimeSpec:
+    """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
+    settings, section = job.settings, job.settings.stages
+    assert section is not None  # noqa: S101  # else there is nothing to check
+    event_time = event_time_of(job, errors)
+    if isinstance(event_time, OffsetClock):
+        errors.reject(
+            ("stages",),
+            "history ends at an event time, but events have none; add event_time: {column: ...}",
+        )
+    past = _as_source(job, section)
+    if event_time_of(past, errors) != event_time:
+        errors.reject(
+            _HISTORY,
+            "the history has its event time in another column than source; add event_time: {column: "
+            "...}, which applies to both",
+        )
+    feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
+    if settings.train.passes > 1:
+        errors.reject(
+            ("train", "passes"),
+            "train.passes applies to the whole stream, but a live stream has no end; set stages.passes "
+            "to repeat the history",
+        )
+    if getattr(section.history, "follow", None):
+        errors.reject((*_HISTORY, "follow"), "the history must be finite; leave follow out")
+    for path, one in ((_HISTORY, section.history), (("source",), settings.source)):
+        if getattr(one, "begin", "beginning") == "end":
+            errors.reject(
+                (*path, "from"),
+                "found end, which would lose the events from before the job starts; leave from out, "
+                "since stages.until already selects each stage's events",
+            )
+    if _is_same_stream(section, job):
+        errors.reject(
+            _HISTORY,
+            "the history is the stream that source reads, so late events would be in neither stage; "
+            "leave stages out, since source already starts at the oldest retained record",
+        )
+    if section.until is None and isinstance(
+        section.history, KafkaSourceSection | EmbeddedLogSource
+    ):
+        errors.reject(
+            ("stages", "until"),
+            "is missing; the history is a stream that may still grow, so set the time at which it ends",
+        )
+    if section.until is None and on_cluster:
+        errors.reject(
+            ("stages", "until"),
+            "is missing; on a cluster, a replacement process might see different files, so set the "
+            "time at which the history ends",
+        )
+    since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
+    if since_us is not None and until_us is not None and since_us >= until_us:
+        errors.reject(("stages", "since"), "stages.since is not before until, so history is empty")
+    return event_time
+
+
+def _as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:
+    return replace(job, settings=job.settings.model_copy(update={"source": section.history}))
+
+
+def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
+    past, source = section.history, job.settings.source
+    if isinstance(past, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
+        return (past.servers, past.topic) == (source.servers, source.topic)
+    is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))
+    return is_live and getattr(past, "path", None) == getattr(source, "path", "")
+
+
+def _instant(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
+    text = getattr(job.settings.stages, name)
+    if text is None:
+        return None
+    try:
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        errors.reject(
+            ("stages", name),
+            f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
+        )
+    if found.tzinfo is None:
+        found = found.replace(tzinfo=UTC)
+    # Use integers, because a float would lose microseconds.
+    since = found - datetime(1970, 1, 1, tzinfo=UTC)
+    return (since.days * 86_400 + since.seconds) * _US + since.microseconds
+
+
+def _in_history(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
+    return (*_HISTORY, *path[1:]) if path[:1] == ("source",) else path
+
+
+def open_with_negatives(
+    job: LoadedJob,
+    columns: Sequence[str],
+    errors: ErrorLocations,
+    *,
+    also: Sequence[str] = (),
+    follow: bool,
+    events_at: str | None = None,
+) -> Source:
+    """Open a job's source, adding generated negatives if configured. See open_source()."""
+    draw = None if job.settings.negatives is None else job.settings.negatives.draw
+    if draw is None:
+        return open_source(job, columns, errors, also=also, follow=follow, events_at=events_at)
+    wanted = dict.fromkeys([*columns, *draw.columns])
+    wanted.pop(LABEL, None)
+    source = open_source(job, list(wanted), errors, follow=follow, events_at=events_at)
+    return with_negatives(source, draw, None if drawn_items(job) is None else update_rule(job, ()))

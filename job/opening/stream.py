@@ -1,0 +1,256 @@
+"""Read a job's stream for a training worker, resuming from the offsets that the shards have applied."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.parts import resume
+from trilith.ingest.sources.passes import (
+    LABELS,
+    SourcePass,
+    name_in_pass,
+    name_in_source,
+    pass_of,
+    positions_in_all_passes,
+    skips_in_pass,
+)
+from trilith.ingest.sources.staged import source_of
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
+from trilith.job.plan import source_columns
+from trilith.job.recipe.batch_growth import batch_sizes
+from trilith.job.recipe.delay import waiting_folder
+from trilith.model.assemble import concatenated
+from trilith.ps.stream import oldest
+from trilith.worker.stream.batching import Sizes, batches_at_once
+from trilith.worker.stream.delayed import DelayedReader
+from trilith.worker.stream.determinism import watched
+from trilith.worker.stream.preparation import prepare
+from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.replay import with_replays
+from trilith.worker.stream.skip_ranges import drop_skipped
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import U64
+    from trilith.base.clock import Clock
+    from trilith.ingest.stream.events import ReadFailures, Source
+    from trilith.job.plan import Plan
+    from trilith.model.batch import Batch
+    from trilith.ps.store.manifest import Skips
+    from trilith.ps.stream import Positions, Span, Stage
+    from trilith.worker.stream.aligned import Windows
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import Prepared
+
+_US = 1_000_000
+# The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With several workers
+# it is larger, because their batches must start small, and the shards count offsets to tell how young a model is.
+_PADDING, _PADDING_IF_ALIGNED = 1 / 256, 1 / 4
+
+
+def open_stream(
+    plan: Plan,
+    clock: Clock,
+    partitions: Sequence[str],
+    states: Sequence[Positions],
+    skips: Skips,
+    only_uneven: bool = False,
+    is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
+    *,
+    unread: ReadFailures | None = None,
+) -> Iterator[tuple[int, Iterator[Prepared]]]:
+    """Yield each remaining pass over the data as (pass number, training batches). See passes() for arguments."""
+    if unread is not None:
+        unread.begin()
+    _, stage = source_of(plan.source, partitions)
+    for number, stream in passes(
+        plan,
+        partitions,
+        states,
+        skips,
+        only_uneven=only_uneven,
+        is_over=is_over,
+        windows=windows,
+        unread=unread,
+    ):
+        size_at = batch_sizes(plan, len(states)) if _splits_freely(plan, stage) else None
+        delay = None if number else plan.train.delay
+        is_loop = plan.train.metrics.loop is not None and stage != "history"
+        prepared = prepare(
+            stream, plan.examples, clock, size_at, plan.train.unique, delay, keeps_raw=is_loop
+        )
+        if plan.examples.features.computed:
+            prepared = watched(prepared, plan.examples.features)
+        if plan.train.replay is not None:
+            earlier = partial(_examples, plan, clock, skips)
+            prepared = with_replays(prepared, plan.train.replay, earlier)
+        yield number, _as_old(prepared) if stage == "history" else prepared
+
+
+def passes(
+    plan: Plan,
+    partitions: Sequence[str],
+    states: Sequence[Positions],
+    skips: Skips,
+    *,
+    only_uneven: bool = False,
+    is_over: Callable[[], bool] = lambda: False,
+    windows: Windows | None = None,
+    unread: ReadFailures | None = None,
+) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
+    """Yield each pass over the source as (pass number, batches that are not yet trained on).
+
+    partitions: The partitions to read, by their names in the first pass.
+    states: The stream offsets that each shard has applied.
+    skips: Offset ranges to leave out.
+    unread: Collects read failures. The remaining arguments are passed on to StreamReader.
+    """
+    source, stage = source_of(plan.source, partitions)
+    recognise(source, partitions)
+    there = source.partitions()
+    # The shards may have different positions in a deleted partition. Missing records are counted as lost.
+    gone = [name for name in partitions if name not in there]
+    partitions = [*(name for name in there if name in partitions), *gone]
+    at = oldest(states)
+    resume(plan.source, positions_in_all_passes(at, plan.train.passes), None)
+    if plan.train.delay is None:
+        _check_none_wait(plan, partitions, at)
+    for number in range(1 if stage == "live" else plan.train.passes):
+        reader = _reader(
+            plan,
+            source,
+            number,
+            batch_sizes(plan, len(states)),
+            is_over,
+            unread,
+            windows,
+            stage=stage,
+        )
+        place = sum(offset for name, offset in at.items() if pass_of(name) == number)
+        stream = reader.read(
+            [name_in_pass(name, number) for name in partitions],
+            states,
+            place=place,
+            stop=_stop(plan, len(there), partitions, place),
+            only_uneven=only_uneven,
+        )
+        yield number, drop_skipped(stream, skips_in_pass(skips, number))
+
+
+def _reader(
+    plan: Plan,
+    source: Source,
+    number: int,
+    size_at: Callable[[int], int],
+    is_over: Callable[[], bool],
+    unread: ReadFailures | None = None,
+    windows: Windows | None = None,
+    *,
+    stage: Stage | None = None,
+    keeps_slates: bool = True,
+) -> StreamReader:
+    train, explode, features = plan.train, plan.examples.explode, plan.examples.features
+    batch_size = size_at(0)
+    sizes = None if explode is None else Sizes(explode.sizes)
+    if _is_padded(plan, stage):
+        padding = _PADDING if windows is None else _PADDING_IF_ALIGNED
+        sizes = (sizes or Sizes())._replace(of_skipped=padding)
+    make: Callable[..., StreamReader] = StreamReader
+    # Later passes are not scored, and know every label.
+    if train.delay is not None and not number:
+        folder = None if plan.store is None else waiting_folder(plan)
+        make = partial(DelayedReader, delay=train.delay, folder=folder)
+    return make(
+        SourcePass(source, number) if number else source,
+        plan.examples.event_time,
+        columns=source_columns(plan.examples, train),
+        batch_size=batch_size,
+        max_jump_us=None if train.max_jump_s is None else round(train.max_jump_s * _US),
+        sizes=sizes,
+        at_once=batches_at_once(batch_size) if _splits_freely(plan, stage) else 1,
+        is_over=is_over,
+        on_broken=None if unread is None else unread.record,
+        slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
+        size_at=size_at,
+        windows=windows,
+        pass_number=number,
+    )
+
+
+def _check_none_wait(plan: Plan, partitions: Sequence[str], at: Positions) -> None:
+    """Raise SourceError if an earlier run with a label delay has left labels waiting."""
+    for name in partitions:
+        labeled = at.get(name_in_pass(name, LABELS), at.get(name, 0))
+        if labeled < at.get(name, 0) and labeled not in waiting_folder(plan).ends(name):
+            raise SourceError(
+                name,
+                labeled,
+                f"{at[name] - labeled:,} labels are still waiting; finish the replay with `trilith "
+                "train` and the job's label delay, or use a new store",
+            )
+
+
+def _slate_keys(plan: Plan, columns: pa.RecordBatch) -> U64:
+    """Return a key for each record, such that records of the same slate have equal keys."""
+    keys = plan.examples.features.slate_keys(columns)
+    if plan.open_join is None and only_counted(columns) is None:
+        return keys
+    # A joiner writes a slate's examples together. Its other records of that request are later events.
+    return np.cumsum(keys != np.roll(keys, 1), dtype=np.uint64)
+
+
+def _is_padded(plan: Plan, stage: Stage | None) -> bool:
+    return (stage or "live") in plan.train.padded
+
+
+def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
+    """Return whether several batches may be prepared as one, and split afterwards at any offset."""
+    features = plan.examples.features
+    return not (
+        features.is_live or features.slate_columns or plan.train.delay or _is_padded(plan, stage)
+    )
+
+
+def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
+    """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
+    number = pass_of(span.partition)
+    source, _ = source_of(plan.source, [name_in_source(span.partition)])
+    # Do not wait for records that have been deleted.
+    stream = _reader(
+        plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
+    ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
+    skipped = drop_skipped(stream, skips_in_pass(skips, number))
+    batches = [each.batch for each in prepare(skipped, plan.examples, clock)]
+    if not batches:
+        raise SourceError(span.partition, span.begin, "the source no longer holds these records")
+    return concatenated(batches)
+
+
+def _as_old(batches: Iterator[Prepared]) -> Iterator[Prepared]:
+    """Use event time as the ingestion time of historical batches, so that staleness reflects their age."""
+    for prepared in batches:
+        batch = prepared.batch
+        if batch.size:
+            batch = replace(batch, ingest_us=int(batch.event_ts_us.min()))
+        yield replace(prepared, batch=batch)
+
+
+def _stop(plan: Plan, known: int, partitions: Sequence[str], place: int) -> int | None:
+    """Return the record count at which this worker stops because of train.max_examples, or None for no limit.
+
+    `known` is the total number of partitions. Each worker stops after its share of the remaining records.
+    """
+    most = plan.train.max_examples
+    if most is None:
+        return None
+    left = max(0, most - place)
+    return place + (left if len(partitions) >= known else left * len(partitions) // known)

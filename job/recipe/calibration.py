@@ -1,0 +1,71 @@
+"""Validate a job's calibration section, and wrap its model with Platt scaling."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.features import Categorical
+from trilith.model.features.rows import InputRows
+from trilith.model.platt import PlattScaling, scaled
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
+
+
+def with_calibration(
+    job: LoadedJob, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
+) -> Callable[[], Model]:
+    """Wrap a model factory with calibration, if the job configures it. Raises JobFileError."""
+    section = job.settings.calibration
+    if section is None:
+        return make_model
+    if job.settings.base is not None:
+        errors.reject(
+            ("calibration",),
+            "calibration cannot be combined with a base model; leave one of them out",
+        )
+    loss = Defaults(job).loss
+    if loss.heads or loss.name != "logistic":
+        errors.reject(
+            ("calibration",),
+            "calibration needs a single label that is 0 or 1, with logistic loss; leave it out",
+        )
+    if (section.by is None) != (not section.values):
+        errors.reject(
+            ("calibration",),
+            "calibration needs both `by` and `values` to calibrate per segment; set both, or neither",
+        )
+    if section.by is None:
+        return partial(scaled, make_model, PlattScaling(memory=section.memory))
+    plain = {one.name: one for one in features.features if isinstance(one, Categorical)}
+    feature = plain.get(section.by)
+    if feature is None:
+        errors.reject(
+            ("calibration", "by"),
+            f"found {section.by}, which is not a categorical "
+            f"feature{did_you_mean(section.by, sorted(plain))}",
+        )
+    fids: set[int] = set()
+    for value in section.values:
+        column = pa.RecordBatch.from_pydict({feature.column: [value]})
+        fids.update(
+            feature.extract(
+                InputRows(column, np.zeros(1, np.int64), features.missing), {}
+            ).fids.tolist()
+        )
+    if len(fids) < len(section.values):
+        errors.reject(("calibration", "values"), "this list has a value twice; remove one")
+    return partial(
+        scaled, make_model, PlattScaling(section.by, tuple(sorted(fids)), section.memory)
+    )

@@ -1,0 +1,78 @@
+"""A model's definition: the keys of a job that are needed to use its model without the job's data or services."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.recipe.statistics import slate_column_of
+from trilith.job.schema.document import ErrorLocations, url_or_path
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.models.recommender import RecommenderModel
+
+if TYPE_CHECKING:
+    from trilith.job.schema.job_file import LoadedJob
+
+# The source of a definition. Parquet implies no label or time, and has lists.
+DATA_FOLDER = "data"
+_WHOLE_KEYS = (
+    *("event_time", "explode", "label", "labels", "negatives", "weight", "features", "computed"),
+    *("statistics", "missing", "model", "bandit", "calibration", "tables", "dense"),
+)
+# The keys that concern the model in sections that also hold addresses or credentials.
+_INNER_KEYS = {
+    "source": ("lateness", "unique"),
+    "serve": ("recommend", "uncertainty", "random_share"),
+    "guard": ("columns",),
+}
+# The keys of `train` and `serve` that suit any model.
+_HOW_TO_RUN = {
+    *("quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"),
+    "random_share",
+}
+
+
+def definition_of(job: LoadedJob) -> dict[str, Any]:
+    """Return the keys of a valid job with the same model, whose source is a folder of Parquet files."""
+    root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
+    found: dict[str, Any] = {"job": job.name, "source": {"format": "parquet", "path": DATA_FOLDER}}
+    # The source format and the joiner imply settings, which must now be stated.
+    time = event_time_of(job, errors)
+    if isinstance(time, EventTimeSpec):
+        found["event_time"] = {"column": time.column, "unit": time.format}
+    if settings.labels is None and not isinstance(settings.model, RecommenderModel):
+        found["label"] = {"column": label_of(job, errors).columns[0]}
+    found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
+    train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
+    if (slate := slate_column_of(job, settings.train.metrics)) is not None:
+        train["metrics"] = {**train.get("metrics", {}), "impression": slate}
+    if train:
+        found["train"] = train
+    for name, keys in _INNER_KEYS.items():
+        section = root[name] if isinstance(root.get(name), dict) else {}
+        if kept := {key: section[key] for key in keys if key in section}:
+            found[name] = {**found.get(name, {}), **kept}
+    if settings.base is not None:
+        paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
+        folder = job.document.folder
+        found["base"] = root["base"] | {key: url_or_path(one, folder) for key, one in paths.items()}
+    return found
+
+
+def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys of a job that say how it runs, rather than which model it has."""
+    found = {}
+    for name, value in keys.items():
+        if isinstance(value, dict) and name in (*_INNER_KEYS, "train"):
+            own = {*_INNER_KEYS.get(name, value)} - _HOW_TO_RUN
+            if rest := {key: one for key, one in value.items() if key not in own}:
+                found[name] = rest
+        elif name not in (*_WHOLE_KEYS, "base", "train", "serve"):
+            found[name] = value
+    return found
+
+
+def code_of(keys: dict[str, Any]) -> list[str]:
+    """Return the Python functions and classes that a job's model imports, as MODULE:NAME."""
+    names = [one["function"] for one in (keys.get("computed") or {}).values()]
+    return [*filter(None, [*names, (keys.get("model") or {}).get("module")])]

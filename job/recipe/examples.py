@@ -1,0 +1,450 @@
+"""Resolve how records become examples: features, labels, event time and deduplication."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+from trilith.ingest.sources.passes import name_in_source
+from trilith.job.recipe.recommender import event_weights
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.catalog_updates import UpdateRule
+from trilith.model.computed import ComputedColumn, imported
+from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.explode import LABEL
+from trilith.model.features import FeatureSpec, ValueFeature
+from trilith.model.features.history import History
+from trilith.model.features.numeric import STANDARDIZED, Numeric
+from trilith.model.features.statistics import logged_statistic_columns
+from trilith.model.features.vector import EncodedText
+from trilith.model.heads import Head, HeadLabels
+from trilith.model.labels import LabelSpec
+from trilith.model.loss import LOSSES
+from trilith.model.missing import USUAL_MISSING, MissingTexts
+from trilith.model.models.recommender import RecommenderModel
+from trilith.ps.optimizers import Kalman
+from trilith.worker.stream.event_keys import UniqueEvents
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.job.plan import TrainedModel
+    from trilith.job.recipe.feature_slots import FeatureSlots
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.event_source import UniqueSection
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.explode import ExplodeSpec
+    from trilith.model.features import Feature
+    from trilith.ps.features import Features
+
+logger = logging.getLogger(__name__)
+
+# The default label column by source format. Ratings have none, because the job must define positives.
+_LABELS: Mapping[str, str] = {
+    "criteo": "label",
+    "avazu": "click",
+    "synthetic": "click",
+    "synthetic-wide": "click",
+}
+_WITHOUT_LISTS = ("csv", "tsv")
+_EVENT_TIMES: Mapping[str, tuple[str, str]] = {
+    "movielens": ("timestamp", "s"),
+    "movietweetings": ("timestamp", "s"),
+    "avazu": ("event_ts_us", "us"),
+    "log": ("event_ts_us", "us"),
+    "kafka": ("kafka.timestamp_ms", "ms"),
+    "synthetic": ("event_ts_us", "us"),
+    "synthetic-wide": ("event_ts_us", "us"),
+}
+
+
+def feature_spec(
+    job: LoadedJob,
+    slots: FeatureSlots,
+    errors: ErrorLocations,
+    learned: TrainedModel | None = None,
+    stored: Features | None = None,
+) -> FeatureSpec:
+    """Build the job's features with the given order and slots. Raises JobFileError.
+
+    learned: The stored model, if any. Numeric features that were trained without scaling stay unscaled.
+    stored: The features of the stored or base model, which fix the versions of text encoders, the
+        default pooling of histories and the kind of learned scaling.
+    """
+    sections = job.settings.features
+    names = [section.name for section in sections]
+    unscaled = set() if learned is None else _unscaled(learned, names)
+    reset = () if learned is None else learned.reset
+    known = {one.name: dict(one.settings) for one in stored or () if one.name not in reset}
+    labels = job.settings.labels or [job.settings.label]
+    is_squared = all(one is not None and one.loss == "squared" for one in labels)
+    features: dict[int, Feature] = {}
+    for place, section in enumerate(sections):
+        path = ("features", place)
+        if section.name in names[:place]:
+            errors.reject(
+                (*path, "name"), f"found {section.name} twice; give every feature a name of its own"
+            )
+        with errors.located_at(*path):
+            feature = section.feature(slots.slots[place], is_unscaled=section.name in unscaled)
+        for unknown in (name for name in feature.members if name not in names):
+            key = next((key for key, value in section if value == unknown), "of")
+            errors.reject(
+                (*path, key),
+                f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
+                f"{', '.join(name for name in names if name != section.name)}",
+            )
+        if feature.reads == "time" and not has_calendar(job):
+            errors.reject(
+                (*path, "kind"),
+                f"found {section.kind}, but events have no time of day; add event_time: "
+                "{column: ..., unit: s}, or leave the feature out",
+            )
+        if (
+            isinstance(feature, ValueFeature)
+            and feature.has_many
+            and feature.separator is None
+            and job.settings.source.format in _WITHOUT_LISTS
+        ):
+            errors.reject(
+                path,
+                f"{section.name} has no separator, and {job.settings.source.format} files have no "
+                'lists; set one, such as separator: "|", or separator: "," for lists written by '
+                "Python, JSON or PostgreSQL",
+            )
+        feature = feature.beside(job.code_folder)
+        if isinstance(feature, EncodedText) and (learned is not None or feature.name in known):
+            with errors.located_at(*path):
+                feature = feature.pinned(known.get(feature.name))
+        if is_unstable_sum(feature, job) and "pooling" not in section.model_fields_set:
+            feature = _with_default_pooling(feature, known, names)
+        if isinstance(feature, Numeric) and feature.normalised:
+            scale = known.get(feature.name, {}).get("scale")
+            feature = replace(feature, standardised=scale == STANDARDIZED if scale else is_squared)
+        features[place] = feature
+    missing = job.settings.missing
+    with errors.located_at("features"):
+        return FeatureSpec(
+            tuple(features[place] for place in slots.order),
+            USUAL_MISSING if missing is None else MissingTexts(missing, ()),
+            _computed(job, errors),
+            held={
+                section.name: value
+                for section in sections
+                if (value := getattr(section, "in_requests", None)) is not None
+            },
+            recommended=_recommended(job, features.values(), errors),
+            drawn=drawn_items(job),
+        )
+
+
+def is_unstable_sum(feature: Feature, job: LoadedJob) -> TypeGuard[History]:
+    """Return whether a feature is a sum-pooled history that can make the job's training diverge.
+
+    With drawn negatives, a sum of many embeddings saturates the logit. The loss then has no curvature to damp
+    the Kalman step, so the item and its history enlarge each other's embeddings without bound.
+    """
+    negatives, model = job.settings.negatives, job.settings.model
+    is_drawn = negatives is not None and negatives.draw is not None
+    is_summed = isinstance(feature, History) and feature.pooling == "sum"
+    return is_drawn and is_summed and model.by_example and not model.is_linear
+
+
+def unstable_sum_warning(name: str) -> str:
+    """Return the warning for a feature of which is_unstable_sum() is true."""
+    return (
+        f"feature {name} uses sum pooling, which can make training diverge with negatives.draw: "
+        "set pooling: mean on it, and train into a new store"
+    )
+
+
+def _with_default_pooling(
+    history: History, known: Mapping[str, Mapping[str, str]], names: Collection[str]
+) -> History:
+    """Return the history with mean pooling, unless the stored model was trained on its sum.
+
+    known: The settings of the stored features by name. names: The names of the job's features.
+    """
+    # A history that is new to the store may be a renamed one.
+    before = [history.name] if history.name in known else [one for one in known if one not in names]
+    if not any(known[name] == history.meaning() for name in before):
+        return replace(history, pooling="mean")
+    logger.warning("%s", unstable_sum_warning(history.name))
+    return history
+
+
+def _recommended(
+    job: LoadedJob, features: Collection[Feature], errors: ErrorLocations
+) -> str | None:
+    """Return the name of the item feature for top-k retrieval, or None without retrieval. Raises
+    JobFileError.
+    """
+    settings, path = job.settings, ("serve", "recommend")
+    _check_available(job, features, errors)
+    if isinstance(settings.model, RecommenderModel):
+        return settings.model.item
+    if settings.serve.recommend is None:
+        return None
+    if settings.serve.parts > 1:
+        errors.reject(path, "retrieval needs all embeddings in each server; remove serve.parts")
+    held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
+    allowed = [
+        one.name
+        for one in features
+        if one.reads == "id"
+        and not one.is_remembered
+        and one.name not in held
+        and one.columns[0] not in (settings.computed or {})
+    ]
+    item = settings.serve.recommend.item
+    if item not in allowed:
+        errors.reject(
+            (*path, "item"),
+            f"found {item}, which is not a categorical feature that requests "
+            f"carry{did_you_mean(item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+        )
+    return item
+
+
+def _check_available(job: LoadedJob, features: Collection[Feature], errors: ErrorLocations) -> None:
+    """Raise JobFileError unless serve.recommend.available is unset, or names a suitable attribute."""
+    section = job.settings.serve.recommend
+    if section is None or section.available is None:
+        return
+    own = (one for one in features if one.attribute_of == section.item)
+    allowed = [one.name for one in own if not (one.is_vector or one.has_many)]
+    if section.available not in allowed:
+        errors.reject(
+            ("serve", "recommend", "available"),
+            f"found {section.available}, which is not a categorical or numeric feature with "
+            f"attribute_of: {section.item}{did_you_mean(section.available, allowed)}; allowed: "
+            f"{', '.join(allowed) or 'none'}",
+        )
+
+
+def drawn_items(job: LoadedJob) -> tuple[int, int] | None:
+    """Return `per_record` and `pool` of negatives.draw, if it draws the items that the job recommends."""
+    settings = job.settings
+    draw = None if settings.negatives is None else settings.negatives.draw
+    if draw is None or (section := settings.serve.recommend) is None:
+        return None
+    own = (one.feature() for one in settings.features if one.name == section.item)
+    is_drawn = any(name in draw.columns for one in own for name in one.columns)
+    return (draw.per_record, draw.pool) if is_drawn else None
+
+
+def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
+    """Return the test for catalog updates among raw records, or None if the job can have none."""
+    settings = job.settings
+    if settings.explode is not None:
+        return None
+    computed = {name: one.of for name, one in (settings.computed or {}).items()}
+    missing = USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ())
+    return UpdateRule.of([one.feature() for one in settings.features], labels, computed, missing)
+
+
+def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:
+    found = []
+    for name, section in (job.settings.computed or {}).items():
+        with errors.located_at("computed", name):
+            function = imported(section.function, job.document.folder)
+            found.append(ComputedColumn(name, function, dict(section.of)))
+    return tuple(found)
+
+
+def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
+    """Return the numeric features that the stored model was trained on without scaling.
+
+    Old checkpoints that do not record feature names never scaled any feature.
+    """
+    stored = learned.description.features
+    if stored is None:
+        return names
+    return {one.name for one in stored if dict(one.settings).get("scale") == "1"}
+
+
+def named_features(job: LoadedJob, features: FeatureSpec) -> tuple[ValueFeature, ...]:
+    """Return the features whose original ID strings are stored."""
+    wanted = {
+        section.name for section in job.settings.features if getattr(section, "keep_names", False)
+    }
+    return tuple(
+        feature
+        for feature in features.features
+        if isinstance(feature, ValueFeature) and feature.name in (*wanted, features.recommended)
+    )
+
+
+def draws_negatives(job: LoadedJob) -> bool:
+    return job.settings.negatives is not None and job.settings.negatives.draw is not None
+
+
+def heads_of(job: LoadedJob) -> tuple[Head, ...]:
+    """Return the heads of a multi-label model, or () for a single label."""
+    return tuple(
+        Head(section.name or section.column, LOSSES[section.loss], section.weight)
+        for section in job.settings.labels or ()
+    )
+
+
+def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
+    """Return the labels set by the job or implied by its source format. Raises JobFileError if none."""
+    if isinstance(job.settings.model, RecommenderModel):
+        return event_weights(job, job.settings.model)
+    if job.settings.labels is not None:
+        return _head_labels(job, errors)
+    section, explode = job.settings.label, job.settings.explode
+    makers = ("positive_in", "positive_at", "label_after")
+    maker = next((name for name in makers if explode and getattr(explode, name)), None)
+    if section is not None:
+        if maker is not None and section.column != LABEL:
+            errors.reject(
+                ("label", "column"),
+                f"found {section.column}, but explode.{maker} gives the column label; keep one of them",
+            )
+        return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
+    if maker is not None or draws_negatives(job):
+        return LabelSpec(LABEL)
+    column = _LABELS.get(job.settings.source.format)
+    if column is None:
+        errors.reject(
+            ("label",),
+            "is missing; name a column that holds 0 and 1 (label: {column: clicked}), or a numeric "
+            'column and a rule (label: {column: rating, positive_if: ">= 4"})',
+        )
+    return LabelSpec(column)
+
+
+def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
+    settings, heads = job.settings, heads_of(job)
+    for name in ("label", "negatives"):
+        if getattr(settings, name) is not None:
+            errors.reject(
+                (name,),
+                "this section is for jobs with one label, but the job also sets `labels`; keep one "
+                "of them",
+            )
+    for name, table in settings.tables.items():
+        if isinstance(table.optimizer, Kalman):
+            errors.reject(
+                ("tables", name, "optimizer"),
+                "found kalman, which supports only one label; leave it out, or choose another optimizer",
+            )
+    names = [head.name for head in heads]
+    specs = []
+    for place, section in enumerate(settings.labels or ()):
+        if names.index(names[place]) < place:
+            errors.reject(
+                ("labels", place, "name"),
+                f"found {names[place]} twice; give every label a name of its own",
+            )
+        with errors.located_at("labels", place):
+            specs.append(LabelSpec(section.column, section.positive_if, heads[place].loss))
+    return HeadLabels(heads, specs)
+
+
+def explode_of(
+    job: LoadedJob, wanted: Sequence[str], features: FeatureSpec, errors: ErrorLocations
+) -> ExplodeSpec | None:
+    """Return the rule for expanding a record into several examples, or None. Raises JobFileError.
+
+    wanted: The columns that the job reads.
+    """
+    section = job.settings.explode
+    if section is None:
+        return None
+    source = job.settings.source.format
+    if section.separator is None and source in _WITHOUT_LISTS:
+        errors.reject(
+            ("explode",),
+            f'explode has no separator, and {source} files have no lists; set one, such as separator: "|"',
+        )
+    columns: Any = section.lists
+    lists = columns if isinstance(columns, dict) else {name: name for name in columns}
+    vectors = {name for one in features.features if one.is_vector for name in one.columns}
+    whole = tuple(source for name, source in lists.items() if name in vectors)
+    spec = replace(
+        section,
+        lists=lists,
+        missing=features.missing,
+        optional=logged_statistic_columns(features.statistics),
+        whole=whole,
+    )
+    shared = dict.fromkeys(name for name in wanted if name not in spec.makes)
+    return replace(spec, repeated=tuple(shared))
+
+
+def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | OffsetClock:
+    """Return how event time is determined: from a timestamp column, or else from the record order."""
+    section = job.settings.event_time
+    if section is None:
+        known = _EVENT_TIMES.get(job.settings.source.format)
+        return OffsetClock() if known is None else EventTimeSpec(*known)
+    path = ("event_time",)
+    if section.unit is not None and section.format is not None:
+        errors.reject((*path, "format"), "format cannot be combined with unit; keep one of them")
+    if (section.column is None) == (section.records_per_s is None):
+        errors.reject(
+            path,
+            "give either column, or records_per_s to use the order of the records as time",
+        )
+    if section.records_per_s is not None:
+        if (section.unit, section.format, section.zone) != (None, None, None):
+            errors.reject(
+                path, "unit, format and zone describe a column; leave them out, or give column"
+            )
+        return OffsetClock(step_us=max(1, round(1e6 / section.records_per_s)))
+    with errors.located_at(*path):
+        return EventTimeSpec(
+            section.column or "", section.format or section.unit or "auto", section.zone
+        )
+
+
+def has_clock(job: LoadedJob) -> bool:
+    """Return whether events have a time, from a column or from a configured record rate."""
+    return job.settings.event_time is not None or job.settings.source.format in _EVENT_TIMES
+
+
+def has_calendar(job: LoadedJob) -> bool:
+    """Return whether events have a time of day, which needs a timestamp column."""
+    section = job.settings.event_time
+    return has_clock(job) and (section is None or section.column is not None)
+
+
+_KEY = ("source", "unique")
+
+
+def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None:
+    """Return the deduplication settings, or None if it is off. Raises JobFileError."""
+    settings = job.settings
+    section: UniqueSection | None = getattr(settings.source, "unique", None)
+    if settings.stages is not None and getattr(settings.stages.history, "unique", None):
+        errors.reject(
+            ("stages", "history", "unique"),
+            "deduplication applies to the whole stream: set it in source, and leave it out here",
+        )
+    if section is None:
+        return None
+    if section.column in (settings.computed or {}):
+        errors.reject(
+            _KEY, f"found {section.column}, which is computed; name a column of the records"
+        )
+    is_timed = has_clock(job)
+    if "within" in section.model_fields_set:
+        if not is_timed:
+            errors.reject(
+                (*_KEY, "within"),
+                "the deduplication window is a duration in event time, but events have no time; add "
+                "event_time: {column: ...}, or leave within out to remember every event",
+            )
+        if section.within < 1:
+            errors.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
+    draw = None if settings.negatives is None else settings.negatives.draw
+    return UniqueEvents(
+        section.column,
+        section.within if is_timed else None,
+        each=1 if draw is None else draw.per_record + 1,
+        missing=USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
+        name_in_source=name_in_source,
+    )

@@ -1,0 +1,66 @@
+"""Assign each feature its position in the model and its slot (ID namespace), consistently with checkpoints.
+
+The order in the job file applies only if the store is new or does not record feature names.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import TYPE_CHECKING
+
+from trilith.job.schema.features import FidFeatureSection
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.job.schema.features import FeatureSection
+    from trilith.ps.features import Features
+
+
+@dataclass(frozen=True, slots=True)
+class FeatureSlots:
+    """The order of a model's features, and the slot (ID namespace) of each feature.
+
+    `order` lists the features' indices in the job file. `slots` has one per feature, 0 for a dense input.
+    """
+
+    order: tuple[int, ...]
+    slots: tuple[int, ...]
+
+
+def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -> FeatureSlots:
+    """Assign each feature a slot (ID namespace). `stored` lists the checkpoint's features, if there is one.
+
+    Stored features keep their order and slots, even if they were removed and added again. New features
+    follow, each in the lowest positive slot that was never used, unless the job file sets one.
+    """
+    if stored is None:
+        by_place = tuple(
+            (place + 1 if section.slot is None else section.slot)
+            if isinstance(section, FidFeatureSection)
+            else 0
+            for place, section in enumerate(sections)
+        )
+        listed = [slot for slot, one in zip(by_place, sections, strict=True) if not one.is_added]
+        unused = (slot for slot in count(len(listed) + 1) if slot not in listed)
+        added = islice(unused, len(sections) - len(listed))
+        return FeatureSlots(tuple(range(len(sections))), (*listed, *added))
+    places = {section.name: place for place, section in enumerate(sections)}
+    known = {one.name: one for one in stored}
+    order = [places[one.name] for one in stored if one.name in places]
+    order += [place for name, place in places.items() if name not in known]
+    slots = [0] * len(sections)
+    taken = {one.slot for one in stored}
+    taken |= {section.slot for section in sections if isinstance(section, FidFeatureSection)}
+    free = (slot for slot in count(1) if slot not in taken)
+    for place in order:
+        section = sections[place]
+        if not isinstance(section, FidFeatureSection):
+            continue
+        before = known.get(section.name)
+        slot = section.slot
+        if slot is None and before is not None:
+            slot = before.slot
+        slots[place] = next(free) if slot is None else slot
+    return FeatureSlots(tuple(order), tuple(slots))

@@ -1,0 +1,377 @@
+"""Build a job's shard specifications: tables, slots and dense variables."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.examples import has_clock, named_features
+from trilith.job.schema.features import FidFeatureSection
+from trilith.job.schema.parameters import InitializerSection, TableSection
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.features import describe_features
+from trilith.model.sample_weights import HISTOGRAM
+from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
+from trilith.ps.buckets import specs_by_shard
+from trilith.ps.dense import DenseSpec
+from trilith.ps.features import reserved_features
+from trilith.ps.initializers import Initializer
+from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sgd
+from trilith.ps.shard import ShardSpec
+from trilith.ps.state.names import name_tables, name_tables_in
+from trilith.ps.store.description import ttl_in
+from trilith.ps.table.spec import SlotPolicy, TableSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.job.plan import TrainedModel
+    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.features import Admission
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.model.model import Model
+    from trilith.ps.admission import Admission as AdmissionPolicy
+    from trilith.ps.features import Features
+    from trilith.ps.optimizers import Optimizer
+
+# A uniform draw from (-x, x) has the standard deviation x / sqrt(3).
+_LIMIT_OF_DEVIATION = math.sqrt(3.0)
+_NO_SETTINGS = TableSection()
+# 16 GiB, plus the same again for each float of optimizer state.
+_MOST_DENSE_FLOATS = 1 << 32
+# 16 GiB. Training needs several times as much.
+_MOST_BATCH_FLOATS = 1 << 32
+
+
+def shard_specs(
+    job: LoadedJob,
+    features: FeatureSpec,
+    model: Model,
+    shards: int,
+    errors: ErrorLocations,
+    learned: TrainedModel | None = None,
+) -> tuple[ShardSpec, ...]:
+    """Return the tables and dense variables that each shard holds. Raises JobFileError.
+
+    learned: The model in the checkpoint store. The ID namespaces of its removed features stay reserved.
+    """
+    settings = job.settings
+    _check_tables(job, features, errors)
+    described = describe_features(features)
+    reserved: Features = ()
+    if learned is not None and learned.description.features is not None:
+        reserved = reserved_features(learned.description.features, described, learned.reset)
+        described = (*described, *reserved)
+    defaults = Defaults(job, learned)
+    tables = tuple(
+        _with_reserved(
+            _table_spec(job, features, name, model, shards, errors, defaults), learned, reserved
+        )
+        for name in features.tables
+    )
+    named = {feature.slot for feature in named_features(job, features)}
+    items = {one.slot for one in features.with_fids if one.name == features.recommended}
+    ttl_s = {one.slot: one.ttl_s for table in tables for one in table.slots if one.slot in items}
+    kept = name_tables({slot: ttl_s.get(slot) for slot in named}) if named else ()
+    with errors.located_at("dense"):
+        dense = [
+            DenseSpec(
+                name,
+                shape.shape,
+                shape.optimizer or defaults.dense_optimizer(name, features.layout),
+                None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
+                shape.parts,
+                shape.initial,
+            )
+            for name, shape in model.dense_shapes().items()
+        ]
+        if any(isinstance(table.optimizer, Kalman) for table in tables):
+            names = (("", 1), *((field.name, 1) for field in features.layout.fields))
+            dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
+        if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
+            dense.append(HISTOGRAM)
+    _check_sizes(job, features, model, dense, errors)
+    fingerprint = f"{job.name}@{_fingerprint(job, features, tables, dense)}"
+    with errors.located_at("tables"):
+        whole = ShardSpec(
+            model=fingerprint,
+            tables=(*tables, *kept),
+            dense=tuple(dense),
+            seed=settings.train.seed,
+            features=described,
+        )
+    with errors.located_at("train", "shards"):
+        return specs_by_shard(whole, shards)
+
+
+def _check_sizes(
+    job: LoadedJob,
+    features: FeatureSpec,
+    model: Model,
+    dense: Sequence[DenseSpec],
+    errors: ErrorLocations,
+) -> None:
+    """Reject models and batches that are too large for any machine, even if each setting is valid."""
+    weights = sum(variable.size for variable in dense)
+    if weights > _MOST_DENSE_FLOATS:
+        errors.reject(
+            ("model",),
+            f"the model has layers of {weights:,} floats in all; at most {_MOST_DENSE_FLOATS:,} are "
+            "possible: lower hidden, rank or dim",
+        )
+    tabled = sum(len(among) for among in features.tables.values())
+    layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
+    batch_size = Defaults(job).batch_size
+    floats = batch_size * (tabled * model.row_width + layers)
+    if floats > _MOST_BATCH_FLOATS:
+        errors.reject(
+            ("train", "batch_size"),
+            f"found {batch_size:,}; a batch of this model would take "
+            f"{floats:,} floats, and at most {_MOST_BATCH_FLOATS:,} are possible: lower it",
+        )
+
+
+def _check_tables(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> None:
+    known = {*job.settings.tables, "default"}
+    for place, section in enumerate(job.settings.features):
+        if isinstance(section, FidFeatureSection) and section.table not in known:
+            errors.reject(
+                ("features", place, "table"),
+                f"found {section.table}, which is not a table"
+                f"{did_you_mean(section.table, known)}; add it to tables, or use one of "
+                f"{', '.join(sorted(known))}",
+            )
+    for name in job.settings.tables:
+        if name_tables_in([name]):
+            errors.reject(
+                ("tables", name),
+                "this name is reserved for the table that stores original ID strings; choose "
+                "another name",
+            )
+        if name not in features.tables:
+            errors.reject(
+                ("tables", name),
+                f"no feature is in this table; give a feature table: {name}, or leave the table out",
+            )
+
+
+def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Features) -> TableSpec:
+    """Keep removed features' ID namespaces in a table, so that their embeddings stay until they expire."""
+    if learned is None or not reserved:
+        return table
+    known = {policy.slot for policy in table.slots}
+    stored = learned.description.tables.get(table.name)
+    settings = {} if stored is None else stored.slots
+    more = {
+        one.slot: SlotPolicy(one.slot, ttl_in(settings.get(one.slot, "")))
+        for one in reserved
+        if one.table == table.name and one.slot is not None and one.slot not in known
+    }
+    return replace(table, slots=(*table.slots, *more.values()))
+
+
+def _table_spec(
+    job: LoadedJob,
+    features: FeatureSpec,
+    name: str,
+    model: Model,
+    shards: int,
+    errors: ErrorLocations,
+    defaults: Defaults,
+) -> TableSpec:
+    section = job.settings.tables.get(name, _NO_SETTINGS)
+    path: KeyPath = ("tables", name)
+    _check_table(job, section, path, errors)
+    with errors.located_at(*path, "initializer"):
+        initializer = _initializer(section.initializer, defaults, model.leading_zeros)
+    optimizer = defaults.row_optimizer(name, features.layout)
+    if job.settings.train.grain == "example" and not isinstance(optimizer, Kalman):
+        if not job.settings.model.is_linear:
+            errors.reject(
+                (*path, "optimizer"),
+                f"found {optimizer.name}; a factorization machine with per-example updates needs "
+                "kalman: leave the optimizer out, or set train.grain: batch",
+            )
+        if initializer.kind != "zeros":
+            errors.reject(
+                (*path, "initializer"),
+                f"found {initializer.kind}; per-example updates start from zeros: set kind: zeros, "
+                "leave the initializer out, or set train.grain: batch",
+            )
+    if job.settings.serve.uncertainty:
+        _check_uncertainty(job, model, optimizer, errors)
+    slots = _slot_policies(job, features, name, errors)
+    capacity = section.capacity_rows
+    optional: dict[str, Any] = {}
+    if section.remembered_fids is not None:
+        optional["remembered_fids"] = section.remembered_fids
+    if section.admission_window_s is not None:
+        optional["admission_window_s"] = math.ceil(section.admission_window_s)
+    with errors.located_at(*path):
+        return TableSpec(
+            name=name,
+            width=job.settings.model.table_widths().get(name, model.row_width),
+            rule=optimizer,
+            initializer=initializer,
+            slots=slots,
+            capacity_rows=None if capacity is None else -(-capacity // shards),
+            on_full=section.on_full,
+            served_as=section.served_as,
+            serves_evidence=job.settings.serve.uncertainty,
+            **optional,
+        )
+
+
+def _check_uncertainty(
+    job: LoadedJob, model: Model, optimizer: Optimizer, errors: ErrorLocations
+) -> None:
+    """Report a job file error if serve.uncertainty is set but the model cannot estimate uncertainty."""
+    path = ("serve", "uncertainty")
+    loss = Defaults(job).loss
+    if loss.heads or loss.of_numbers:
+        errors.reject(path, "uncertainty needs a single label that is 0 or 1; leave it out")
+    if not model.leading_zeros:
+        errors.reject(
+            path,
+            "uncertainty estimation needs a linear weight for each ID, which model kind "
+            f"{job.settings.model.kind} does not have; leave it out, or use logistic, fm or deepfm",
+        )
+    if optimizer.evidence(np.ones((1, optimizer.state_width(1)), np.float32)) is None:
+        errors.reject(
+            path,
+            "uncertainty estimation needs an optimizer that tracks each weight's confidence, which "
+            f"{optimizer.name} does not; use kalman, ftrl or adagrad, or leave it out",
+        )
+
+
+def _check_table(
+    job: LoadedJob, section: TableSection, path: KeyPath, errors: ErrorLocations
+) -> None:
+    if section.on_full == "evict" and section.capacity_rows is None:
+        errors.reject(
+            (*path, "on_full"),
+            "found evict, but the table has no limit; add capacity_rows, or leave on_full out",
+        )
+    if section.admission_window_s is None:
+        return
+    if not has_clock(job):
+        errors.reject(
+            (*path, "admission_window"),
+            "the admission window is a duration in event time, but events have no time; add "
+            "event_time: {column: ...}, or leave it out",
+        )
+    if section.admission_window_s < 2:
+        errors.reject(
+            (*path, "admission_window"),
+            "the admission window is below 2s; set it to 2s or more, or leave it out",
+        )
+
+
+def _initializer(
+    section: InitializerSection | None, defaults: Defaults, leading_zeros: int
+) -> Initializer:
+    if section is None:
+        return defaults.initializer(leading_zeros)
+    if section.kind == "zeros":
+        return Initializer()
+    return Initializer(section.kind, section.scale or 0.0, leading_zeros)
+
+
+def _slot_policies(
+    job: LoadedJob, features: FeatureSpec, table: str, errors: ErrorLocations
+) -> tuple[SlotPolicy, ...]:
+    slot_of = {field.name: field.slot for field in features.layout.fields}
+    policies: dict[int, SlotPolicy] = {}
+    plain: dict[int, SlotPolicy] = {}
+    for place, section in enumerate(job.settings.features):
+        if not isinstance(section, FidFeatureSection) or section.table != table:
+            continue
+        path: KeyPath = ("features", place)
+        _check_feature(job, section, path, errors)
+        with errors.located_at(*path):
+            policy = _slot_policy(section, slot_of[section.name])
+        plain.setdefault(policy.slot, SlotPolicy(policy.slot))
+        if policy == plain[policy.slot]:
+            continue
+        if policies.setdefault(policy.slot, policy) != policy:
+            errors.reject(
+                path,
+                f"this feature shares slot {policy.slot} with another feature that has another ttl, "
+                "admission or learning_rate; set these in one of them only, or give it a slot of its "
+                "own",
+            )
+    return tuple({**plain, **policies}.values())
+
+
+def _check_feature(
+    job: LoadedJob, section: FidFeatureSection, path: KeyPath, errors: ErrorLocations
+) -> None:
+    if section.ttl is not None:
+        if not has_clock(job):
+            errors.reject(
+                (*path, "ttl"),
+                "the TTL is a duration in event time, but events have no time; add event_time: "
+                "{column: ...}, or event_time: {records_per_s: 1000} to count records, or leave ttl out",
+            )
+        if section.ttl < 1:
+            errors.reject(
+                (*path, "ttl"), "the TTL is below a second; set it to 1s or more, or leave it out"
+            )
+    admission = section.admission
+    if admission is not None and (admission.after is None) == (admission.probability is None):
+        errors.reject(
+            (*path, "admission"), "give either after: N or probability: P, or leave admission out"
+        )
+
+
+def _slot_policy(section: FidFeatureSection, slot: int) -> SlotPolicy:
+    return SlotPolicy(
+        slot,
+        None if section.ttl is None else math.ceil(section.ttl),
+        _admission(section.admission),
+        section.learning_rate,
+    )
+
+
+def _admission(section: Admission | None) -> AdmissionPolicy:
+    if section is None:
+        return AdmitAll()
+    if section.after is not None:
+        return AdmitAfter(section.after)
+    if section.probability is not None:
+        return AdmitWithProbability(section.probability)
+    return AdmitAll()
+
+
+def _fingerprint(
+    job: LoadedJob, features: FeatureSpec, tables: Sequence[TableSpec], dense: Sequence[DenseSpec]
+) -> str:
+    """Return eight hex digits that hash all settings that define the meaning of the weights.
+
+    Learning rates, admission, TTLs, the shard count and table capacity are excluded, so they may change
+    between runs.
+    """
+    # Quantiles were running means in earlier releases, and their meaning has not changed.
+    renamed = {QuantileSketch.name: RunningMean.name}
+    described = {
+        "features": features.fingerprint(),
+        "model": job.settings.model.identity(),
+        "tables": {
+            table.name: [table.width, table.optimizer.name, repr(table.initializer)]
+            for table in tables
+        },
+        "dense": {
+            variable.name: [variable.shape, renamed.get(rule, rule), variable.init_scale]
+            for variable in dense
+            for rule in [variable.optimizer.name]
+        },
+        "seed": job.settings.train.seed,
+    }
+    return hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()[:8]

@@ -1,0 +1,173 @@
+"""Infer the role of each ID feature in a slate: item, shared context, or user."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import close_stream
+from trilith.job.recipe.examples import has_clock
+from trilith.model.features.statistic import Statistic
+from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.model.slates import slate_keys
+from trilith.model.values import identifiers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.section import Text
+    from trilith.ingest.stream.events import Source
+    from trilith.job.plan import TrainedModel
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec, FidFeature
+
+    # Returns the given columns of the stream's first records, or None if there are none yet.
+    FirstRecords = Callable[[Sequence[Text]], pa.RecordBatch | None]
+
+# A feature describes items if more than this share of adjacent IDs within slates differ.
+_DIFFER = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class SlateRoles:
+    """The roles of ID features in a slate.
+
+    `items` vary within a slate and `shared` do not. `who` is the shared feature that identifies the user, if
+    known.
+    """
+
+    items: tuple[str, ...]
+    shared: tuple[str, ...] = ()
+    who: str | None = None
+
+
+def shown_feature(
+    job: LoadedJob, features: FeatureSpec, page: str | None, first_records: FirstRecords
+) -> str | None:
+    """Return the name of the item ID feature of a job with slates, or None if it cannot be determined."""
+    if (page is None and job.settings.explode is None) or not has_clock(job):
+        return None
+    known = [
+        one
+        for one in features.with_fids
+        if one.columns and (one.pooling is None or not one.has_many)
+    ]
+    roles = _observed_roles(job, features, known, page, first_records)
+    return None if roles is None else next(iter(roles.items), None)
+
+
+def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRoles | None:
+    """Infer the item, context and user features from a stored model's count features, or return None."""
+    stored = [one for one in learned.description.features or () if one.kind == Statistic.kind]
+    ids = [dict(one.settings).get("ids", "").split(", ") for one in stored]
+    if not ids:
+        return None
+    pairs = [one for one in ids if len(one) > 1]
+    items = dict.fromkeys(one[1] for one in pairs if one[1] in known)
+    shared = dict.fromkeys(one[0] for one in pairs if one[0] in known)
+    # The user is the only shared feature that is also counted on its own.
+    who = next((one[0] for one in ids if len(one) == 1 and one[0] in shared), None)
+    if not pairs:
+        items = dict.fromkeys(one[0] for one in ids if one[0] in known)
+        # With slates, the statistics include their size, and items have ranks. The user has none.
+        if [""] in ids and not any(one.name.endswith(" rank") for one in stored):
+            return SlateRoles((), tuple(items), next(iter(items), None))
+    return SlateRoles(tuple(items), tuple(shared), who if who in known else None)
+
+
+def roles_of(
+    job: LoadedJob,
+    features: FeatureSpec,
+    known: Sequence[FidFeature],
+    page: str | None,
+    first_records: FirstRecords,
+) -> SlateRoles:
+    """Infer which ID features describe items, context and the user. By default, all are item features."""
+    found = None
+    if page is not None or job.settings.explode is not None:
+        found = _observed_roles(job, features, known, page, first_records)
+    return found or SlateRoles(tuple(one.name for one in known))
+
+
+def _observed_roles(
+    job: LoadedJob,
+    features: FeatureSpec,
+    known: Sequence[FidFeature],
+    page: str | None,
+    first_records: FirstRecords,
+) -> SlateRoles | None:
+    """Infer which features vary within a slate, from `explode` or the first records. Return None if unknown.
+
+    The varying feature with the most distinct IDs is taken as the item ID, and is listed first.
+    """
+    explode = job.settings.explode
+    if explode is not None:
+        made = {*explode.lists}
+        items = [one.name for one in known if not made.isdisjoint(_columns(one, features))]
+        shared = [one.name for one in known if one.name not in items]
+        return SlateRoles(tuple(items), tuple(shared), next(iter(shared), None))
+    wanted = [one for one in known if one.columns]
+    assert page is not None  # noqa: S101  # slates come from lists or from a column
+    columns = tuple(dict.fromkeys([*(name for one in wanted for name in one.columns), page]))
+    records = first_records(columns)
+    if records is None or records.num_rows < 2:
+        return _configured_roles(job, known)
+    # The records of a slate need not be adjacent.
+    keys = slate_keys(records, [page], features.missing)
+    order = np.argsort(keys, kind="stable")
+    groups = keys[order]
+    is_same = groups[1:] == groups[:-1]
+    same = int(np.count_nonzero(is_same))
+    shown, shared_ids = dict[str, int](), dict[str, int]()
+    for one in wanted:
+        ids = column_fids(
+            np.uint64(0), identifiers(records.column(one.columns[0]))[0], features.missing
+        )[order]
+        differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
+        (shown if differ else shared_ids)[one.name] = len(np.unique(ids[ids != MISSING_IDENTITY]))
+    # Slates with one candidate do not show which features vary.
+    if not shown and (configured := _configured_roles(job, known)):
+        return configured
+    who = max(shared_ids, key=shared_ids.__getitem__, default=None)
+    items = sorted(shown, key=lambda name: -shown[name])
+    return SlateRoles(tuple(items), tuple(shared_ids), who)
+
+
+def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles | None:
+    """Identify the item features from serve.impressions.item, if the stream does not show them yet."""
+    impressions = job.settings.serve.impressions
+    item = None if impressions is None else impressions.item
+    items = tuple(one.name for one in known if item in one.columns)
+    if not items:
+        return None
+    shared = tuple(one.name for one in known if one.columns and one.name not in items)
+    return SlateRoles(items, shared, next(iter(shared), None))
+
+
+def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
+    members = (one for one in features.with_fids if one.name in feature.members)
+    return {*feature.columns, *(name for one in members for name in one.columns)}
+
+
+def first_records(
+    open_source: Callable[[Sequence[str]], Source], columns: Sequence[str]
+) -> pa.RecordBatch | None:
+    """Return the first records of a source, or None if there are none or they lack a column."""
+    with suppress(SourceError):
+        source = open_source(columns)
+        for partition in source.partitions():
+            chunks = source.read(partition, 0)
+            try:
+                chunk = next(chunks, None)
+            finally:
+                close_stream(chunks)
+            if chunk is not None and chunk.columns.num_rows:
+                is_whole = all(name in chunk.columns.schema.names for name in columns)
+                return chunk.columns if is_whole else None
+    return None

@@ -1,0 +1,118 @@
+"""Set up a job's stateful features, such as histories and counts, and the tables that hold their state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE
+from trilith.job.recipe.examples import has_clock
+from trilith.job.schema.columns import named_columns
+from trilith.model.features import ENRICHERS
+from trilith.model.retrieval_logs import retrieval_logs
+from trilith.ps.merge_rules import Overwrite
+from trilith.ps.state.names import name_tables_in
+from trilith.ps.state.tables import state_table
+from trilith.ps.store.migration import migrated
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.job.plan import TrainedModel
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.enricher import Enricher
+    from trilith.model.retrieval_logs import RetrievalLog
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.worker.stream.event_keys import UniqueEvents
+
+
+def with_enrichers(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
+    """Add the components (enrichers) that compute stateful features, such as histories. Raises JobFileError."""
+    expires = any(getattr(one, "ttl", None) for one in job.settings.features)
+    enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
+    if not enrichers:
+        return features
+    for feature in (feature for one in enrichers for feature in one.features):
+        _check(job, feature.name, errors)
+    is_tallied = tallied_columns(job) is not None
+    return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
+
+
+def with_state_tables(
+    shards: Sequence[ShardSpec],
+    features: FeatureSpec,
+    unique: UniqueEvents | None,
+    learned: TrainedModel | None,
+) -> tuple[ShardSpec, ...]:
+    """Add state tables to the shard specs, for event deduplication and for stateful features.
+
+    If a checkpoint has state that the job no longer needs, that state is set to expire.
+    """
+    stored = {}
+    if learned is not None:
+        names = learned.description.state_tables.difference(learned.reset)
+        names.difference_update(name_tables_in(names))
+        stored = {name: migrated(name, learned.description.tables[name]) for name in sorted(names)}
+    slots = {one.name: one.slot for one in features.with_fids}
+    tables = [*shards[0].tables, *([] if unique is None else [unique.table_spec()])]
+    if features.statistics is not None:
+        tables.append(features.statistics.table_spec(slots))
+    # If several tables have a slot, the TTL of the last one applies.
+    ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
+    stateful: list[Enricher | RetrievalLog] = [*features.enrichers, *retrieval_logs(features)]
+    for one in stateful:
+        if one is not features.statistics:
+            width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
+            if (before := stored.get(one.table)) is not None:
+                width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
+            tables.append(state_table(one.table, width, one.rule, own))
+    for name, before in stored.items():
+        if all(table.name != name for table in tables):
+            unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
+            tables.append(replace(state_table(name, before.width, *unused), is_served=False))
+    return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
+
+
+def _check(job: LoadedJob, name: str, errors: ErrorLocations) -> None:
+    """Raise JobFileError if a stateful feature is used without event time, or with repeated data."""
+    train = job.settings.train
+    path = ("features", [one.name for one in job.settings.features].index(name))
+    if not has_clock(job):
+        errors.reject(
+            path,
+            f"{name} needs event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
+        )
+    if train.passes > 1:
+        errors.reject(
+            path,
+            f"{name} depends on the order of events, but train.passes: {train.passes} reads the stream again; remove "
+            f"train.passes or {name}",
+        )
+    if train.replay is not None:
+        errors.reject(
+            path,
+            f"{name} depends on the order of events, but train.replay repeats old examples; remove train.replay or {name}",
+        )
+
+
+def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
+    """Return the columns that the joiner copies into count-only records, or None if it writes none.
+
+    Count-only records update count and history features before the labeled example is ready. They require
+    serve.impressions, and cannot be used with statistics.mean.
+    """
+    settings = job.settings
+    if settings.join is None or settings.serve.impressions is None:
+        return None
+    if settings.statistics is None:
+        if not any(one.feature().is_remembered for one in settings.features):
+            return None
+    elif settings.statistics != "auto" and settings.statistics.mean:
+        return None
+    checked = () if settings.guard is None else settings.guard.columns
+    slate = settings.train.metrics.impression_column
+    names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
+    # A nested field such as a.b also needs its parent column a.
+    return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")

@@ -1,0 +1,269 @@
+"""Resolve a job's `statistics` section: which IDs get real-time counts, and which become model inputs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ingest.joiner.spec import REQUEST
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.examples import has_clock, heads_of
+from trilith.job.recipe.slate_roles import SlateRoles, roles_of, stored_roles
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.features.statistic import VIEW, CounterKey, Statistic
+from trilith.model.features.statistics import (
+    VIEWS,
+    Statistics,
+    StatisticsSection,
+)
+from trilith.model.slates import DRAWN_SLATE
+from trilith.model.stacking import MOST_STATISTICS, STACKING
+from trilith.ps.kernels.counters import TICK_S
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from trilith.job.plan import TrainedModel
+    from trilith.job.recipe.slate_roles import FirstRecords
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.statistic import Context, Measure
+    from trilith.model.heads import HeadLabels
+    from trilith.model.labels import LabelSpec
+    from trilith.ps.store.description import ModelDescription
+    from trilith.worker.metrics.spec import MetricsSpec
+
+_PATH = ("statistics",)
+_IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
+
+
+def slate_column_of(job: LoadedJob, metrics: MetricsSpec) -> str | None:
+    """Return the column that identifies a slate, or None if each record is its own slate."""
+    if job.settings.explode is not None:
+        return None
+    return metrics.impression_column or (None if job.settings.join is None else REQUEST)
+
+
+def slate_columns(job: LoadedJob, metrics: MetricsSpec) -> tuple[str, ...]:
+    """Return the columns that identify a record's slate; see FeatureSpec."""
+    column, negatives = (
+        metrics.impression_column or slate_column_of(job, metrics),
+        job.settings.negatives,
+    )
+    drawn = () if negatives is None or negatives.draw is None else (DRAWN_SLATE,)
+    return drawn if column is None else (column, *drawn)
+
+
+def with_statistics(
+    job: LoadedJob,
+    features: FeatureSpec,
+    label: LabelSpec | HeadLabels,
+    slate: str | None,
+    errors: ErrorLocations,
+    learned: TrainedModel | None,
+    first_records: FirstRecords,
+    base: ModelDescription | None,
+) -> FeatureSpec:
+    """Add the job's real-time count features, if any. Raises JobFileError.
+
+    slate: The slate ID column. base: The base model, whose statistics the job must provide.
+    """
+    given = job.settings.statistics
+    if given is None:
+        return features
+    section = StatisticsSection() if given == "auto" else given
+    _check(job, errors)
+    known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
+    for at, name in enumerate(section.of or ()):
+        if name not in known:
+            errors.reject(
+                (*_PATH, "of", at),
+                f"found {name}, which is not a feature with one ID per "
+                f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
+            )
+    heads = [head.name for head in heads_of(job)]
+    labels = tuple(heads or label.columns[:1])
+    for at, window_s in enumerate(section.windows):
+        if window_s % TICK_S:
+            errors.reject(
+                (*_PATH, "windows", at),
+                f"the window is {window_s:g} s; give an even number of seconds, 10 or more",
+            )
+    windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
+    measured = _measured(section.count, labels, errors)
+    has_slates = slate is not None or job.settings.explode is not None
+    if section.of is not None:
+        counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
+    else:
+        # A bandit's crosses, and fixed features such as the position, are neither items nor users.
+        skipped = {*features.held, *(one.name for one in job.settings.features if one.is_added)}
+        known = {name: one for name, one in known.items() if name not in skipped}
+        stored = None if learned is None else stored_roles(learned, known)
+        roles = stored or roles_of(job, features, list(known.values()), slate, first_records)
+        counted, inputs = _listed(roles.items, labels, windows_s, has_slates=False)
+        if has_slates or not _takes_all(job, learned, base, inputs):
+            counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
+    inputs = tuple(
+        one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
+    )
+    inputs = (*inputs, *_means(section.mean, inputs, windows_s))
+    used = {one.of for one in inputs}
+    counted = tuple(one for one in counted if one in used)
+    statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
+    with errors.located_at(*_PATH):
+        _ = statistics.rule
+        return replace(features, features=(*features.features, *inputs), enrichers=(statistics,))
+
+
+def _takes_all(
+    job: LoadedJob,
+    learned: TrainedModel | None,
+    base: ModelDescription | None,
+    inputs: Sequence[Statistic],
+) -> bool:
+    """Return whether `statistics: auto` gives a job without slates all of `inputs`, instead of a few."""
+    if base is not None:
+        is_full = any(
+            one.kind == Statistic.kind and one.name.endswith(" age") for one in base.features or ()
+        )
+        return STACKING in base.dense and is_full
+    # Without a stacked regression they add more noise than signal, and they would slow a small model down.
+    is_stacked = Defaults(job, learned).stacks(len(inputs), has_slates=False)
+    return is_stacked and job.settings.model.has_layers and len(inputs) <= MOST_STATISTICS
+
+
+def _means(
+    columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
+) -> Iterator[Statistic]:
+    """Yield the running-mean features of `columns` for each single ID feature that has real-time counts."""
+    contexts: dict[CounterKey, dict[Context, None]] = {}
+    for one in inputs:
+        if len(one.of.of) == 1:
+            contexts.setdefault(one.of, {})[one.context] = None
+    for of, seen in contexts.items():
+        yield from _inputs(of, "mean", columns, windows_s, tuple(seen))
+
+
+def _measured(
+    names: Sequence[str] | None, labels: Sequence[str], errors: ErrorLocations
+) -> Collection[str]:
+    """Return the event types (views and labels) that the job file key statistics.count selects."""
+    outcomes = {VIEWS: VIEW, **{name: name for name in labels}}
+    for at, name in enumerate(names or ()):
+        if name not in outcomes:
+            errors.reject(
+                (*_PATH, "count", at),
+                f"found {name}, which is not a label{did_you_mean(name, outcomes)}; allowed: "
+                f"{', '.join(outcomes)}",
+            )
+    return {outcomes[name] for name in names or outcomes}
+
+
+def _check(job: LoadedJob, errors: ErrorLocations) -> None:
+    """Raise JobFileError if count features are used without event time, or with repeated or drawn examples."""
+    settings = job.settings
+    if not has_clock(job):
+        errors.reject(
+            _PATH,
+            "statistics need event time, but events have none; add event_time: {column: ..., unit: s}",
+        )
+    if settings.train.passes > 1:
+        errors.reject(
+            _PATH,
+            f"statistics depend on the order of events, but train.passes: {settings.train.passes} reads "
+            "the stream again; remove train.passes or statistics",
+        )
+    if settings.train.replay is not None:
+        errors.reject(
+            _PATH,
+            "statistics depend on the order of events, but train.replay repeats old examples; remove "
+            "train.replay or statistics",
+        )
+    if settings.negatives is not None and settings.negatives.draw is not None:
+        errors.reject(
+            _PATH,
+            "statistics count real impressions, but drawn negatives were never shown; leave "
+            "negatives.draw out",
+        )
+
+
+def _inputs(
+    of: CounterKey,
+    measure: Measure,
+    outcomes: Sequence[str],
+    windows_s: Sequence[int] = (0,),
+    contexts: Sequence[Context] = ("",),
+) -> Iterator[Statistic]:
+    for outcome in outcomes:
+        for window_s in windows_s:
+            for context in contexts:
+                yield Statistic(of, measure, outcome, window_s, context)
+
+
+def _whole(
+    of: CounterKey, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
+) -> Iterator[Statistic]:
+    yield from _inputs(of, "count", (VIEW, *labels), windows_s, contexts)
+    yield from _inputs(of, "rate", labels, windows_s, contexts)
+    yield from _inputs(of, "age", ("",), (0,), contexts)
+    yield from _inputs(of, "since", (VIEW, *labels), (0,), contexts)
+
+
+def _listed(
+    names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
+) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
+    contexts = _IN_SLATES if has_slates else ("",)
+    counted = tuple(CounterKey((name,)) for name in names)
+    inputs = [one for of in counted for one in _whole(of, labels, windows_s, contexts)]
+    return counted, (*inputs, *_sizes(has_slates=has_slates))
+
+
+def _sizes(*, has_slates: bool) -> Iterator[Statistic]:
+    if has_slates:
+        yield Statistic(CounterKey(()), "count", VIEW, 0, "size")
+
+
+def _automatic(
+    roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
+) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
+    day = windows_s[max(len(windows_s) - 2, 0) :][:1]
+    longest = windows_s[-1:]
+    if not has_slates:
+        counted = tuple(CounterKey((name,)) for name in roles.items)
+        of_ids = [
+            one
+            for of in counted
+            for one in (
+                *_inputs(of, "count", (VIEW,), longest),
+                *_inputs(of, "rate", labels, windows_s[-2:]),
+            )
+        ]
+        return counted, tuple(of_ids)
+    found: list[Statistic] = []
+    for item in roles.items:
+        found += _whole(CounterKey((item,)), labels, windows_s, _IN_SLATES)
+        for name in roles.shared:
+            pair = CounterKey((name, item))
+            if name == roles.who:
+                found += _inputs(pair, "count", (VIEW, *labels), longest)
+                found += _inputs(pair, "rate", labels, longest)
+                found += _inputs(pair, "age", ("",))
+                found += _inputs(pair, "since", (VIEW,))
+            else:
+                found += _inputs(pair, "count", labels, day, _IN_SLATES)
+                found += _inputs(pair, "rate", labels, day, _IN_SLATES)
+    if roles.who is not None:
+        who = CounterKey((roles.who,))
+        found += _inputs(who, "rate", labels, windows_s[-2:])
+        found += _inputs(who, "count", (VIEW,), day)
+        found += _inputs(who, "since", (VIEW, *labels))
+        if roles.items:
+            after = CounterKey((roles.who, roles.items[0]), after=True)
+            found += _inputs(after, "count", labels[:1], day, _IN_SLATES)
+            found += _inputs(after, "count", labels[:1], longest, _IN_SLATES)
+            found += _inputs(after, "rate", labels[:1], longest, _IN_SLATES)
+            found += _inputs(after, "count", (VIEW,), longest)
+    counted = tuple(dict.fromkeys(one.of for one in found))
+    # With few windows, some inputs are duplicates.
+    return counted, (*dict.fromkeys(found), *_sizes(has_slates=True))

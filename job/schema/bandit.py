@@ -1,0 +1,184 @@
+"""Validate a job's `bandit` section, and expand it into a model and its crosses and heads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.features import FidFeatureSection
+from trilith.job.schema.parameters import TableSection
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.bandit.features import HEADS, Head
+from trilith.model.features import Cross
+from trilith.model.features.feature import Pooling  # noqa: TC001  # pydantic reads it
+from trilith.model.loss import LOSSES, FakeNegativeWeighted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from trilith.job.schema.document import Document, KeyPath
+    from trilith.job.schema.features import FeatureSection
+    from trilith.job.schema.settings import JobSettings
+    from trilith.model.bandit.features import Role
+    from trilith.model.bandit.options import BanditSection
+
+_OWN_STEPS = "a bandit derives its step sizes and initial values from its uncertainty"
+# The keys that a bandit's job must not set, with the reasons.
+_UNSUPPORTED: dict[KeyPath, str] = {
+    ("labels",): "a bandit has one label",
+    ("base",): "a bandit cannot train on top of a base model",
+    ("dense", "optimizer"): _OWN_STEPS,
+    ("train", "initial_bias"): _OWN_STEPS,
+    ("train", "grain"): "a bandit always trains on one example at a time",
+    ("train", "replay"): "repeated examples would make a bandit overconfident",
+    **{
+        ("tables", table, key): _OWN_STEPS
+        for table in ("default", HEADS)
+        for key in ("optimizer", "initializer")
+    },
+}
+
+
+class _Added(FidFeatureSection):
+    """A cross, or with only one member, a head."""
+
+    is_added = True
+
+    kind: str
+    of: tuple[str, ...]
+    pooling: Pooling
+
+    def feature(self, slot: int = 0, *, is_unscaled: bool = False) -> Cross:
+        del is_unscaled
+        made = Head if self.kind == Head.kind else Cross
+        return made(self.name, self.of, slot, self.pooling, self.table)
+
+
+def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document) -> JobSettings:
+    """Return the settings with the bandit as their model, and with its features. Raises JobFileError."""
+    errors = ErrorLocations(document)
+    _check_keys(settings, document, errors)
+    _check_features(settings.features, bandit, errors)
+    roles = _roles(settings.features, bandit)
+    added = list(_added(settings.features, roles))
+    roles |= {one.name: "head" if one.table == HEADS else "cross" for one in added}
+    model = replace(
+        bandit,
+        roles=roles,
+        columns={one.name: getattr(one, "column", None) or one.name for one in settings.features},
+        has_fake_negatives=getattr(settings.label, "loss", None) == FakeNegativeWeighted.name,
+    )
+    logged = settings.serve.impressions
+    changes: dict[str, Any] = {
+        "model": model,
+        "features": (*settings.features, *added),
+        "tables": {HEADS: TableSection(), **settings.tables} if added else settings.tables,
+        # The rows already hold the uncertainty, so replicas need no estimates beside them.
+        "serve": replace(
+            settings.serve,
+            uncertainty=False,
+            impressions=logged and replace(logged, top=logged.top or 1),
+        ),
+        "cluster": replace(settings.cluster, staleness=0),
+    }
+    return settings.model_copy(update=changes)
+
+
+def _roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[str, Role]:
+    stored = (one.name for one in features if getattr(one, "attribute_of", None) == bandit.item)
+    of_item = {bandit.item, *bandit.attributes, *stored}
+
+    def role(one: Any) -> Role:
+        if one.kind == Cross.kind:
+            return "offset" if of_item.isdisjoint(one.of) else "cross"
+        if one.name in of_item:
+            return "item" if one.name == bandit.item else "attribute"
+        if getattr(one, "in_requests", None) is not None:
+            return "offset"
+        return "history" if one.kind == "history" else "context"
+
+    return {one.name: role(one) for one in features}
+
+
+def _added(features: Sequence[FeatureSection], roles: Mapping[str, Role]) -> Iterator[_Added]:
+    """Yield a head for the item and for each categorical attribute, and their crosses with the context."""
+    if not {"context", "history"} & {*roles.values()}:
+        return
+    ids = [one for one in features if isinstance(one, FidFeatureSection)]
+    given = [{*getattr(one, "of", ())} for one in ids]
+    for own in (one for one in ids if roles[one.name] in ("item", "attribute")):
+        yield _combined(f"{own.name} head", Head.kind, HEADS, own)
+        for other in (one for one in ids if roles[one.name] == "context"):
+            # Two lists meet only in the heads.
+            are_lists = own.kind == other.kind == "multi_valued"
+            if not are_lists and {own.name, other.name} not in given:
+                yield _combined(f"{other.name} x {own.name}", Cross.kind, own.table, other, own)
+
+
+def _combined(name: str, kind: str, table: str, *members: FidFeatureSection) -> _Added:
+    """Return a feature with the shortest TTL of its members, and the first of their admission rules."""
+    return _Added.model_construct(
+        name=name,
+        kind=kind,
+        table=table,
+        of=tuple(one.name for one in members),
+        pooling="mean" if any(getattr(one, "pooling", "") == "mean" for one in members) else "sum",
+        ttl=min((one.ttl for one in members if one.ttl is not None), default=None),
+        admission=next((one.admission for one in members if one.admission is not None), None),
+    )
+
+
+def _check_keys(settings: JobSettings, document: Document, errors: ErrorLocations) -> None:
+    if settings.model.kind != "logistic":
+        errors.reject(
+            ("model", "kind"),
+            f"found {settings.model.kind}, but a bandit has its own model; leave the model out, or to "
+            "explore with this one, replace bandit with serve: {uncertainty: true}",
+        )
+    for path, reason in _UNSUPPORTED.items():
+        if document.at(path) is not None:
+            errors.reject(path, f"{reason}; leave {path[-1]} out")
+    if settings.label is not None and LOSSES[settings.label.loss].of_numbers:
+        errors.reject(
+            ("label", "loss"), "a bandit needs a label that is 0 or 1; use positive_if instead"
+        )
+    for name, section in (("train", settings.train), ("stages", settings.stages)):
+        if section is not None and section.passes > 1:
+            errors.reject((name, "passes"), f"{_UNSUPPORTED['train', 'replay']}; leave passes out")
+    for name, table in settings.tables.items():
+        if table.served_as != "float32":
+            errors.reject(
+                ("tables", name, "served_as"), "a bandit's rows need float32; leave served_as out"
+            )
+    if document.at(("cluster", "staleness")):
+        errors.reject(
+            ("cluster", "staleness"),
+            "a bandit's worker must read its own latest updates; leave staleness out",
+        )
+
+
+def _check_features(
+    features: Sequence[FeatureSection], bandit: BanditSection, errors: ErrorLocations
+) -> None:
+    sent = [one for one in features if getattr(one, "in_requests", "") is None]
+    allowed = [one.name for one in sent if one.kind == "categorical"]
+    if bandit.item not in allowed:
+        errors.reject(
+            ("bandit", "item"),
+            f"found {bandit.item}, which is not a categorical feature that requests "
+            f"carry{did_you_mean(bandit.item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+        )
+    allowed = [one.name for one in sent if one.name != bandit.item]
+    for at, name in enumerate(bandit.attributes):
+        if name not in allowed:
+            errors.reject(
+                ("bandit", "attributes", at),
+                f"found {name}, which is not another feature that requests "
+                f"carry{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+            )
+    for at, one in enumerate(features):
+        if getattr(one, "learning_rate", None) is not None:
+            errors.reject(("features", at, "learning_rate"), f"{_OWN_STEPS}; leave it out")
+        if getattr(one, "table", "default") != "default":
+            errors.reject(("features", at, "table"), "a bandit has its own tables; leave table out")

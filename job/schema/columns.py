@@ -1,0 +1,103 @@
+"""Find the columns that a job uses, and report those that its source lacks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NoReturn
+
+from trilith.job.schema.event_source import unique_column
+from trilith.job.schema.problems import did_you_mean
+from trilith.job.schema.sources import CsvSource, TsvSource
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.job_file import LoadedJob
+
+
+def number_columns(job: LoadedJob) -> frozenset[str]:
+    """Return the columns that are parsed as numbers for features, labels, weights or computed columns."""
+    settings = job.settings
+    features = [one.feature() for one in settings.features]
+    numbers = [column for one in features if one.reads == "number" for column in one.columns]
+    labels = [
+        one.column
+        for one in (*([settings.label] if settings.label else []), *(settings.labels or ()))
+        if one.loss != "logistic" or (one.positive_if or "").lstrip().startswith(("<", ">"))
+    ]
+    weights = [settings.weight.column] if settings.weight else []
+    computed = [
+        name
+        for one in (settings.computed or {}).values()
+        for name, kind in one.of.items()
+        if kind == "number"
+    ]
+    return frozenset([*numbers, *labels, *weights, *computed])
+
+
+def named_columns(job: LoadedJob) -> frozenset[str]:
+    """Return the columns used by features, labels, weights, event time and computed columns."""
+    settings = job.settings
+    # A time feature often has the name of a column.
+    features = [name for one in settings.features for name in one.feature().columns or (one.name,)]
+    others = (settings.label, *(settings.labels or ()), settings.weight, settings.event_time)
+    named = [one.column for one in others if one is not None and one.column is not None]
+    computed = [name for one in (settings.computed or {}).values() for name in one.of]
+    return frozenset([*features, *named, *computed])
+
+
+def logged_position(job: LoadedJob) -> dict[str, float | str]:
+    """Return the position column that the job's servers log, with its `in_requests` value, if a feature has one."""
+    if job.settings.serve.impressions is None:
+        return {}
+    from trilith.serving.server.impressions import POSITION
+
+    return {
+        column: value
+        for one in job.settings.features
+        if (value := getattr(one, "in_requests", None)) is not None
+        and (column := getattr(one, "column", None) or one.name) == POSITION
+    }
+
+
+def reject_absent(
+    job: LoadedJob, column: str, known: Sequence[str], errors: ErrorLocations
+) -> NoReturn:
+    """Raise JobFileError for a column that the data lacks, at the key that refers to it."""
+    settings = job.settings
+    key: KeyPath = ("source",)
+    if settings.label is not None and settings.label.column == column:
+        key = ("label", "column")
+    elif settings.label is not None and settings.label.known_at == column:
+        key = ("label", "known_at")
+    elif settings.labels is not None and column in [one.column for one in settings.labels]:
+        key = ("labels", [one.column for one in settings.labels].index(column), "column")
+    elif settings.weight is not None and settings.weight.column == column:
+        key = ("weight", "column")
+    elif settings.event_time is not None and settings.event_time.column == column:
+        key = ("event_time", "column")
+    elif column in settings.train.metrics.group_by:
+        key = ("train", "metrics", "group_by")
+    elif getattr(settings.source, "order_by", None) == column:
+        key = ("source", "order_by")
+    elif column == unique_column(settings.source):
+        key = ("source", "unique")
+    elif column in (getattr(settings.guard, "columns", None) or {}):
+        key = ("guard", "columns", column)
+    for name, computed in (settings.computed or {}).items():
+        if column in computed.of:
+            key = ("computed", name, "of", column)
+    for place, section in enumerate(settings.features):
+        if column in section.feature().columns:
+            key = ("features", place)
+    hint = ""
+    if isinstance(settings.source, CsvSource | TsvSource) and settings.source.columns is None:
+        hint = "; if files have no header, set source.header: false and source.columns"
+        others = [sign for sign in ",;|\t" if len(known) == 1 and sign in known[0]]
+        if others:
+            hint = f"; fields seem to be separated by {others[0]!r}: set source.delimiter"
+    errors.reject(
+        key,
+        f"no {'record' if settings.source.format in ('log', 'kafka') else 'file'} has a column {column}{did_you_mean(column, known)}; there are "
+        f"{', '.join(known)}{hint}",
+    )

@@ -1,0 +1,184 @@
+"""Load a job file: parse YAML, expand variables and feature ranges, and validate each key."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+
+from trilith.base.section import as_written
+from trilith.job.errors import JobFileError
+from trilith.job.schema.document import Document, parse_document, read_document
+from trilith.job.schema.problems import problems_of
+from trilith.job.schema.settings import JobSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.job.schema.document import KeyPath
+
+# "C{1..26}" in the name of a feature stands for C1 to C26.
+_RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
+_LONGEST_RANGE = 10_000
+_LONGEST_END = 18
+# At most one feature per slot.
+_MOST_FEATURES = 1 << 16
+_FEATURES = "features"
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedJob:
+    """A job file whose keys have been validated individually.
+
+    environment: The environment variables that the job may use.
+    served_from: The folder of the job that serves this model as a challenger, if any.
+    """
+
+    settings: JobSettings
+    document: Document
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+    served_from: Path | None = None
+
+    @property
+    def code_folder(self) -> Path:
+        return self.served_from or self.document.folder
+
+    @property
+    def name(self) -> str:
+        return self.settings.job
+
+
+def load_job(
+    path: Path | str,
+    environment: Mapping[str, str] | None = None,
+    changes: Mapping[KeyPath, Any] | None = None,
+) -> LoadedJob:
+    """Read and validate a job file. Raises JobFileError.
+
+    `environment` defaults to os.environ. `changes` sets values by key path (see Document.changed).
+    """
+    known = _environment(environment)
+    document = read_document(Path(path), known)
+    for place, value in (changes or {}).items():
+        document = document.changed(place, value)
+    return checked_job(document, known)
+
+
+def parse_job(
+    text: str,
+    *,
+    file: str = "job",
+    folder: Path | None = None,
+    environment: Mapping[str, str] | None = None,
+) -> LoadedJob:
+    """Parse and validate the text of a job file, with paths relative to `folder`. See load_job()."""
+    where = Path.cwd() if folder is None else folder
+    known = _environment(environment)
+    return checked_job(parse_document(text, file, where, known), known)
+
+
+@cache
+def job_schema() -> dict[str, Any]:
+    return JobSettings.model_json_schema(schema_generator=_InOrder)
+
+
+class _InOrder(GenerateJsonSchema):
+    """A schema generator that keeps keys in declaration order and uses their job file names."""
+
+    def encode_default(self, dft: object) -> object:
+        return super().encode_default(as_written(dft))
+
+    def sort(self, value: JsonSchemaValue, parent_key: str | None = None) -> JsonSchemaValue:
+        del parent_key
+        return value
+
+
+def _environment(given: Mapping[str, str] | None) -> Mapping[str, str]:
+    return os.environ if given is None else given
+
+
+def checked_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
+    document = _with_ranges_expanded(document)
+    root = document.root
+    if root.get("bandit") is not None:
+        root = {"model": {"kind": "logistic"}, **root}
+    try:
+        # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
+        settings = JobSettings.model_validate_json(json.dumps(root), strict=True)
+    except ValidationError as error:
+        raise JobFileError(problems_of(document, error, job_schema())) from error
+    if settings.bandit is not None:
+        from trilith.job.schema.bandit import with_bandit
+
+        settings = with_bandit(settings, settings.bandit, document)
+    return LoadedJob(settings, document, environment)
+
+
+def without_ranges(name: str) -> str:
+    """Return a feature name for a column, in which a range such as {1..3} has become 1_3 and is not expanded."""
+    return _RANGE.sub(r"\1_\2", name)
+
+
+def _with_ranges_expanded(document: Document) -> Document:
+    """Expand feature names with a range, such as C{1..26}, into one feature per number.
+
+    Raises JobFileError for a descending or overlong range, two different ranges in one entry, or too many
+    features.
+    """
+    entries = document.root.get(_FEATURES)
+    if not isinstance(entries, list):
+        return document
+    lines = {path: line for path, line in document.lines.items() if path[:1] != (_FEATURES,)}
+    lines[(_FEATURES,)] = document.line((_FEATURES,)) or 1
+    lines_of: dict[str | int, dict[KeyPath, int]] = {}
+    for path, line in document.lines.items():
+        if path[:1] == (_FEATURES,) and len(path) > 1:
+            lines_of.setdefault(path[1], {})[path[2:]] = line
+    features: list[Any] = []
+    for place, entry in enumerate(entries):
+        old: KeyPath = (_FEATURES, place)
+        for expanded in _expanded(document, old, entry):
+            if len(features) == _MOST_FEATURES:
+                message = f"is feature {_MOST_FEATURES + 1:,}; a job has at most {_MOST_FEATURES:,}"
+                raise JobFileError([document.problem(old, message)])
+            new: KeyPath = (_FEATURES, len(features))
+            lines |= {(*new, *path): line for path, line in lines_of.get(place, {}).items()}
+            features.append(expanded)
+    return replace(document, root={**document.root, _FEATURES: features}, lines=lines)
+
+
+def _expanded(document: Document, path: KeyPath, entry: Any) -> list[Any]:
+    name = entry.get("name") if isinstance(entry, dict) else None
+    found = _RANGE.search(name) if isinstance(name, str) else None
+    if found is None:
+        return [entry]
+    first, last = (int(end[:_LONGEST_END]) for end in found.groups())
+    if not first <= last < first + _LONGEST_RANGE:
+        message = (
+            f"found the range {found[0]}; it must be ascending and cover at most {_LONGEST_RANGE:,} "
+            "numbers"
+        )
+        raise JobFileError([document.problem((*path, "name"), message)])
+    for key, value in entry.items():
+        others = set(_RANGE.findall(str(value))) - {found.groups()}
+        if others:
+            message = f"found a range that differs from {found[0]} in the feature's name; use the same one"
+            raise JobFileError([document.problem((*path, key), message)])
+    return [_replaced(entry, found[0], str(number)) for number in range(first, last + 1)]
+
+
+def _replaced(value: Any, range_text: str, number: str) -> Any:
+    if isinstance(value, str):
+        return value.replace(range_text, number)
+    if isinstance(value, list):
+        return [_replaced(item, range_text, number) for item in value]
+    if isinstance(value, dict):
+        return {key: _replaced(item, range_text, number) for key, item in value.items()}
+    return value

@@ -1,0 +1,237 @@
+"""The job file sections model, tables, dense, base and calibration."""
+
+import difflib
+import inspect
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import (
+    Discriminator,
+    PlainValidator,
+    WithJsonSchema,
+)
+from pydantic_core import PydanticCustomError
+
+from trilith.base.errors import SpecError
+from trilith.base.section import Duration, Text, bounded, key, section
+from trilith.job.schema.section import PydanticSection
+from trilith.model.models import MODELS
+from trilith.ps.optimizers import OPTIMIZERS, Optimizer, optimizer_from_mapping, settings_of
+from trilith.ps.table.spec import ServedAs
+
+if TYPE_CHECKING:
+    from trilith.model.models.options import ModelOptions
+
+    ModelSection = ModelOptions
+else:
+    ModelSection = Annotated[reduce(or_, MODELS.values()), Discriminator("kind")]
+
+# The description and an example of each optimizer setting.
+_OPTIMIZER_SETTINGS: dict[str, tuple[str, float | bool]] = {
+    "variance": (
+        "Prior variance of the logit, over all features. Higher values give larger steps.",
+        1.0,
+    ),
+    "interaction": ("Prior variance of the logit's pairwise interaction terms.", 1.0),
+    "forgetting": ("Variance added at each occurrence, so that weights keep adapting.", 0.1),
+    "redundancy": ("How much faster variances shrink with each additional feature.", 0.0),
+    "gain_rate": ("How fast the step size of each feature adapts (per-example updates).", 1e-3),
+    "learning_rate": ("Step size of the optimizer.", 0.1),
+    "initial_accumulator": (
+        "Initial sum of squared gradients. Higher values give smaller first steps.",
+        1.0,
+    ),
+    "epsilon": ("Small constant added to the denominator for numerical stability.", 1e-6),
+    "beta1": ("Decay rate of the running mean of gradients.", 0.8),
+    "beta2": ("Decay rate of the running mean of squared gradients.", 0.99),
+    "momentum": ("Fraction of the previous step that is added to the next one.", 0.5),
+    "nesterov": ("Whether to use Nesterov momentum.", True),
+    "alpha": ("Learning rate of FTRL.", 0.1),
+    "beta": ("FTRL smoothing. Higher values give smaller first steps.", 0.5),
+    "l1": ("L1 penalty, which drives unimportant weights to 0.", 0.5),
+    "l2": ("L2 penalty, which keeps weights small.", 0.1),
+    "group_l21": ("Group lasso penalty, which drives entire unimportant embeddings to 0.", 0.01),
+}
+
+
+def _setting_schema(name: str, default: object) -> dict[str, Any]:
+    description, example = _OPTIMIZER_SETTINGS[name]
+    return {
+        "type": "boolean" if isinstance(default, bool) else "number",
+        "default": default,
+        "description": description,
+        "examples": [example],
+    }
+
+
+def _optimizer_schema() -> dict[str, Any]:
+    return {
+        "oneOf": [
+            {
+                "type": "object",
+                "title": optimizer.name,
+                "description": inspect.getdoc(optimizer),
+                "properties": {
+                    "kind": {"const": optimizer.name},
+                    **{
+                        name: _setting_schema(name, default)
+                        for name, default in settings_of(optimizer).items()
+                    },
+                },
+                "required": ["kind"],
+                "additionalProperties": False,
+            }
+            for optimizer in OPTIMIZERS.values()
+        ]
+    }
+
+
+def _read_optimizer(value: Any) -> Optimizer:
+    """Build an optimizer from a mapping. Raises PydanticCustomError with the offending key."""
+    if not isinstance(value, dict):
+        raise PydanticCustomError(
+            "optimizer", "it should be a mapping such as {{kind: adagrad, learning_rate: 0.05}}"
+        )
+    try:
+        return optimizer_from_mapping(value)
+    except SpecError as error:
+        text = str(error)
+        wrong_key = next((key for key in value if f" {key} " in text or f"'{key}'" in text), None)
+        kind = str(value.get("kind"))
+        is_known = kind in OPTIMIZERS
+        known = settings_of(OPTIMIZERS[kind]) if is_known else OPTIMIZERS
+        wrong = wrong_key if is_known else kind
+        nearest = difflib.get_close_matches(str(wrong), [*known], 1)
+        hint = f"; did you mean {nearest[0]!r}?" if nearest and nearest[0] != wrong else ""
+        raise PydanticCustomError(
+            "whole_message", "{text}{hint}", {"text": text, "hint": hint, "key": wrong_key}
+        ) from error
+
+
+OptimizerSetting = Annotated[
+    Optimizer, PlainValidator(_read_optimizer), WithJsonSchema(_optimizer_schema())
+]
+
+
+@section
+class InitializerSection:
+    """The initial weights of a new embedding."""
+
+    kind: Literal["normal", "uniform", "zeros"] = key("Initial distribution.", "uniform")
+    scale: float | None = key(
+        "Standard deviation for normal, or maximum absolute value for uniform. It may be null only for "
+        "zeros.",
+        0.05,
+        gt=0,
+        le=1_000,
+        default=None,
+    )
+
+
+def _optimizer_key() -> Any:
+    return key(
+        "Optimizer and its settings. If null, embeddings of single-label logistic, fm and deepfm "
+        "models use kalman, and all other weights use adagrad.",
+        {"kind": "adagrad", "learning_rate": 0.1},
+        default=None,
+    )
+
+
+@section
+class TableSection:
+    """An embedding table, whose embeddings share one optimizer and one initializer."""
+
+    optimizer: OptimizerSetting | None = _optimizer_key()
+    initializer: InitializerSection | None = key(
+        "Initial weights of a new embedding. If null, they are zeros for logistic regression, and "
+        "otherwise normal with scale 0.01.",
+        {"kind": "normal", "scale": 0.05},
+        default=None,
+    )
+    capacity_rows: int | None = key(
+        "Maximum number of embeddings in the table, over all shards. If null, only memory limits it.",
+        50_000_000,
+        ge=1,
+        le=1 << 38,
+        default=None,
+    )
+    on_full: Literal["error", "evict"] = key(
+        "What to do when the table reaches capacity_rows: stop with an error, or evict the least "
+        "recently seen embeddings.",
+        "evict",
+        default="error",
+    )
+    remembered_fids: int | None = key(
+        "Number of not yet admitted IDs whose occurrences can be counted at once, at 32 bytes each. If "
+        "null, the filter starts at 131,072 IDs and grows to about a million as it rejects more.",
+        10_000_000,
+        ge=1,
+        le=1 << 30,
+        default=None,
+    )
+    admission_window_s: Duration | None = key(
+        "How long an occurrence counts toward an ID's admission, in event time. At least 2s. If null, "
+        "occurrences do not expire.",
+        "7d",
+        name="admission_window",
+        default=None,
+    )
+    served_as: ServedAs = key(
+        "Precision of the embeddings in serving replicas; training always uses float32. int8 has one "
+        "scale per embedding and takes about a third of the memory. float16 and q2.13 take half. q2.13 "
+        "rounds stochastically and is limited to -4 to 4. An embedding takes at least 4 bytes.",
+        "int8",
+        default="float32",
+    )
+
+
+@section
+class DenseSection:
+    """Settings for the dense weights: biases, weights of numeric features, and layers."""
+
+    optimizer: OptimizerSetting | None = _optimizer_key()
+
+
+class BaseSection(PydanticSection):
+    """A frozen base model trained by another job, such as a batch job. This job adds its own logits to those
+    of the base model's newest snapshot, and switches to newer snapshots as they appear.
+    """
+
+    job: Text = key(
+        "Job file of the base model, relative to this file. This job must have all of the base model's "
+        "features, and may add more.",
+        "weekly.yaml",
+    )
+    store: Text | None = key(
+        "Checkpoint store of the base model. If null, the store in its job file is used.",
+        "s3://bucket/weekly",
+        default=None,
+        repr=False,
+    )
+    look_every: Duration = key("Interval between checks for a new snapshot.", "1m", default=10.0)
+
+
+class CalibrationSection(PydanticSection):
+    """Online Platt scaling, which fits an offset and a slope to the log-odds of each segment."""
+
+    by: Text | None = key(
+        "Categorical feature whose values define the calibration segments. If null, there is a single "
+        "segment.",
+        "device",
+        default=None,
+    )
+    values: tuple[str | Annotated[int, bounded(ge=-(1 << 63), lt=1 << 64)], ...] = key(
+        "Values of `by` that each get their own segment. All other values share one segment.",
+        ["phone", "tablet", "web"],
+        max_length=10_000,
+        default=(),
+    )
+    memory: float = key(
+        "Number of recent positives per segment that calibration is based on. Smaller values follow "
+        "shifts faster, but are noisier.",
+        5_000,
+        ge=100,
+        le=1_000_000,
+        default=500.0,
+    )

@@ -1,0 +1,219 @@
+"""Convert pydantic errors to job file messages with the key, the value found and the allowed values."""
+
+from __future__ import annotations
+
+import difflib
+import json
+from typing import TYPE_CHECKING, Any
+
+from trilith.base.redaction import is_secret
+from trilith.job.schema.reference import written
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from pydantic import ValidationError
+    from pydantic_core import ErrorDetails
+
+    from trilith.job.errors import JobFileProblem
+    from trilith.job.schema.document import Document, KeyPath
+
+_LONGEST_FOUND = 60
+# Pydantic error types. The last one is a custom type that carries a complete message.
+_NOT_THERE = "missing"
+_UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
+_NO_TAG = "union_tag_not_found"
+_WRONG_TAG = "union_tag_invalid"
+_WHOLE_MESSAGE = "whole_message"
+# Errors about a whole container, which are dropped if there is an error inside it.
+_OF_WHOLE = ("too_short", "dict_type", "tuple_type", "list_type")
+
+
+def problems_of(
+    document: Document, error: ValidationError, schema: Mapping[str, Any]
+) -> list[JobFileProblem]:
+    """Return one JobFileProblem per error, in file order. `schema` is the JSON schema of job files.
+
+    Errors about a container are omitted if one of its items is invalid. An entry that expands to several
+    features is reported once.
+    """
+    errors = error.errors()
+    paths = [_path_in(document, each["loc"], keep_last=False) for each in errors]
+    found: dict[tuple[object, ...], JobFileProblem] = {}
+    for each, path in zip(errors, paths, strict=True):
+        if each["type"] in _OF_WHOLE and any(_is_within(path, other) for other in paths):
+            continue
+        problem = _problem_of(document, each, _Schema(schema))
+        identity = (problem.line, problem.key.rpartition(".")[2], problem.message)
+        found.setdefault(identity, problem)
+    return sorted(found.values(), key=lambda problem: problem.line or 0)
+
+
+def _is_within(outer: KeyPath, inner: KeyPath) -> bool:
+    return len(inner) > len(outer) and inner[: len(outer)] == outer
+
+
+def _problem_of(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
+    kind, context = error["type"], error.get("ctx", {})
+    path = _path_in(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
+    # Below a secret key, any name or value may be a misplaced secret.
+    secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret(key)), None)
+    found = found_text(document.shown(error["input"], secret or (path[-1] if path else "")))
+    if kind == _NOT_THERE:
+        return document.problem(path, _with_note("is missing", schema.record(document, path)))
+    if kind in _UNKNOWN_KEY:
+        known = schema.keys(document, path[:-1])
+        if secret is not None:
+            return document.problem(path[:-1], f"has an unknown key; {_allowed(known)}")
+        return document.problem(
+            path, f"unknown key{did_you_mean(str(path[-1]), known)}; " + _allowed(known)
+        )
+    if kind in (_NO_TAG, _WRONG_TAG):
+        key = str(context["discriminator"]).strip("'")
+        tags = schema.tags(document, path)
+        if kind == _NO_TAG:
+            return document.problem((*path, key), f"is missing; {_allowed(tags)}")
+        tag = str(document.shown(context["tag"]))
+        return document.problem(
+            (*path, key), f"found {found_text(tag)}{did_you_mean(tag, tags)}; {_allowed(tags)}"
+        )
+    if kind == _WHOLE_MESSAGE:
+        wrong_key = context.get("key")
+        at = path if wrong_key is None else (*path, wrong_key)
+        return document.problem(at, error["msg"])
+    wanted = _plainly(error["msg"])
+    if error["input"] is None:
+        return document.problem(path, f"has no value; {wanted.removesuffix(_QUOTED)}")
+    return document.problem(path, f"found {found}; {wanted}")
+
+
+_QUOTED = "; put it in quotes"
+_WORDING = (
+    ("Input should", "it should"),
+    ("String should", "it should"),
+    ("Tuple should", "it should"),
+    ("a valid string", f"text{_QUOTED}"),
+    ("a valid integer", "an integer"),
+    ("a valid number", "a number"),
+    ("a valid boolean", "true or false"),
+    ("a valid array", "a list"),
+    ("an object", "a mapping of keys to values"),
+    (" after validation, not 0", ""),
+)
+
+
+def _plainly(message: str) -> str:
+    for theirs, ours in _WORDING:
+        message = message.replace(theirs, ours)
+    return message
+
+
+def found_text(value: object) -> str:
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if len(text) <= _LONGEST_FOUND else text[: _LONGEST_FOUND - 1] + "…"
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return ", did you mean WORD?" for the closest known word, ignoring case, or "" if none is close.
+
+    A word with leading or trailing spaces, as in some CSV headers, is quoted to make the spaces visible.
+    """
+    by_letters = {known_word.strip().casefold(): known_word for known_word in reversed([*known])}
+    nearest = difflib.get_close_matches(word.strip().casefold(), by_letters, 1)
+    if not nearest:
+        return ""
+    found = by_letters[nearest[0]]
+    return f", did you mean {found if found == found.strip() else repr(found)}?"
+
+
+def _allowed(words: Iterable[str]) -> str:
+    return f"allowed: {', '.join(words)}"
+
+
+def _first_sentence(text: str) -> str:
+    sentence = text.partition("\n\n")[0].partition(". ")[0].rstrip(".")
+    return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]
+
+
+def _with_note(message: str, note: str) -> str:
+    return f"{message}; {note}" if note else message
+
+
+def _path_in(document: Document, location: tuple[int | str, ...], *, keep_last: bool) -> KeyPath:
+    """Convert a pydantic error location to a key path, dropping the names of union members."""
+    path: KeyPath = ()
+    for place, key in enumerate(location):
+        here = document.at(path)
+        known = key in here if isinstance(here, dict) else isinstance(key, int)
+        if known or (keep_last and place == len(location) - 1):
+            path = (*path, key)
+    return path
+
+
+class _Schema:
+    """Looks up the JSON schema for a key path in a document."""
+
+    def __init__(self, schema: Mapping[str, Any]) -> None:
+        self._whole = schema
+
+    def keys(self, document: Document, path: KeyPath) -> list[str]:
+        for option in self._options(self._at(document, path)):
+            if "properties" in option:
+                return [*option["properties"]]
+        return []
+
+    def tags(self, document: Document, path: KeyPath) -> list[str]:
+        mapping = self._at(document, path, choose=False).get("discriminator", {}).get("mapping", {})
+        return [*mapping]
+
+    def record(self, document: Document, path: KeyPath) -> str:
+        """Return a hint for a missing key: its allowed values, or its description and an example."""
+        schema = self._at(document, path, choose=False)
+        for option in self._options(schema):
+            if "enum" in option:
+                return _allowed(map(str, option["enum"]))
+            if "discriminator" in option:
+                key = option["discriminator"]["propertyName"]
+                return f"a mapping with {key}: {' | '.join(option['discriminator']['mapping'])}"
+            if "description" in option:
+                meaning = _first_sentence(option["description"])
+                example = [f"{path[-1]}: {written(one)}" for one in option.get("examples", ())[:1]]
+                return ". For instance ".join([meaning, *example])
+        kinds = [option["type"] for option in self._options(schema) if "type" in option]
+        return f"give it as {' or '.join(kinds)}" if kinds else ""
+
+    def _at(self, document: Document, path: KeyPath, *, choose: bool = True) -> dict[str, Any]:
+        schema: dict[str, Any] = dict(self._whole)
+        for end, key in enumerate(path):
+            schema = self._below(self._chosen(schema, document.at(path[:end])), key)
+        return self._chosen(schema, document.at(path)) if choose else self._resolved(schema)
+
+    def _below(self, schema: dict[str, Any], key: str | int) -> dict[str, Any]:
+        for option in self._options(schema):
+            if isinstance(key, str):
+                below = option.get("properties", {}).get(key) or option.get("additionalProperties")
+            else:
+                below = option.get("items")
+            if isinstance(below, dict):
+                return below
+        return {}
+
+    def _chosen(self, schema: dict[str, Any], value: Any) -> dict[str, Any]:
+        schema = self._resolved(schema)
+        discriminator = schema.get("discriminator")
+        if discriminator is None or not isinstance(value, dict):
+            return schema
+        tag = value.get(discriminator["propertyName"])
+        reference = discriminator["mapping"].get(tag) if isinstance(tag, str) else None
+        return self._resolved({"$ref": reference}) if reference else schema
+
+    def _options(self, schema: dict[str, Any]) -> list[dict[str, Any]]:
+        schema = self._resolved(schema)
+        return [schema, *(self._resolved(option) for option in schema.get("anyOf", ()))]
+
+    def _resolved(self, schema: dict[str, Any]) -> dict[str, Any]:
+        reference = schema.get("$ref")
+        if reference is None:
+            return schema
+        target: dict[str, Any] = self._whole["$defs"][reference.rpartition("/")[2]]
+        return {**target, **{key: value for key, value in schema.items() if key != "$ref"}}

@@ -1,0 +1,201 @@
+"""The top-level keys of a job file. Each is validated alone here, and resolve() checks combinations.
+
+Every key has a description and an example, which `trilith job reference`, the manual and editors show.
+"""
+
+from typing import Annotated, Literal
+
+from pydantic import BeforeValidator
+
+from trilith.base.rpc.tracing import TracingSection
+from trilith.base.section import key
+from trilith.ingest.events_service.settings import EventsServiceSection
+from trilith.job.schema.events import EventTimeSection, HeadSection, LabelSection, NegativesSection
+from trilith.job.schema.features import AnyFeature, ComputedSection
+from trilith.job.schema.join import JoinSection
+from trilith.job.schema.operator_sections import AdminSection, ClusterSection, StatusPageSection
+from trilith.job.schema.parameters import (
+    BaseSection,
+    CalibrationSection,
+    DenseSection,
+    ModelSection,
+    TableSection,
+)
+from trilith.job.schema.section import PydanticSection
+from trilith.job.schema.sources import SourceSection, StagesSection
+from trilith.job.schema.train_section import TrainSection
+from trilith.model.bandit.options import BanditSection
+from trilith.model.explode import ExplodeSpec
+from trilith.model.features.statistics import StatisticsSection
+from trilith.model.sample_weights import WeightSpec
+from trilith.ps.store.settings import InitFromSection, StoreSection
+from trilith.serving.config import ServingConfig
+from trilith.worker.guard.settings import GuardSection
+
+
+def _no_off(value: object) -> object:
+    return None if value == "off" or value is False else value
+
+
+class JobSettings(PydanticSection):
+    """A job file defines the input data, the model to train on it, and how to serve that model."""
+
+    job: str = key(
+        "Name of the job, which identifies it to stores, clusters and clients.",
+        "clicks",
+        pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$",
+        max_length=100,
+    )
+    source: SourceSection = key(
+        "Source of the training data.", {"format": "csv", "path": "data/clicks.csv"}
+    )
+    stages: StagesSection | None = key(
+        "Historical data to train on before switching to `source`. If null, only `source` is read.",
+        {"history": {"format": "parquet", "path": "history/*.parquet"}, "until": "2026-12-01"},
+        default=None,
+    )
+    event_time: EventTimeSection | None = key(
+        "Timestamp of each event. If null, events have no time unless the source format defines one.",
+        {"column": "shown_at", "unit": "iso"},
+        default=None,
+    )
+    events: EventsServiceSection | None = key(
+        "Service that receives events and appends them to the job's streams. If null, the job runs "
+        "none; `trilith events serve` runs one separately.",
+        {"path": "events"},
+        default=None,
+    )
+    join: JoinSection | None = key(
+        "Joins impressions with user actions into labeled examples, as `trilith join` does. If null, "
+        "nothing is joined.",
+        {"labels": {"click": {"window": "10m"}}},
+        default=None,
+    )
+    explode: ExplodeSpec | None = key(
+        "Expands a record with lists, such as a slate, into one example per item. If null, each record "
+        "is one example.",
+        {"columns": {"item": "shown"}, "positive_in": "clicked"},
+        default=None,
+    )
+    label: LabelSection | None = key(
+        "Target to predict. If null, the source format or `explode` defines it.",
+        {"column": "clicked"},
+        default=None,
+    )
+    negatives: NegativesSection | None = key(
+        "Downsamples or generates negative examples. If null, all of the stream's negatives are used.",
+        {"keep": 0.1},
+        default=None,
+    )
+    labels: tuple[HeadSection, ...] | None = key(
+        "Several labels that one deepfm model predicts together (multi-task learning). An example may "
+        "lack some labels. The first label gives the headline metrics. If null, `label` is used.",
+        [{"column": "click"}, {"column": "dwell_s", "loss": "weighted_logistic"}],
+        min_length=2,
+        max_length=64,
+        default=None,
+    )
+    weight: WeightSpec | None = key(
+        "Sample weight of each example. If null, every weight is 1.",
+        {"column": "importance"},
+        default=None,
+    )
+    features: tuple[AnyFeature, ...] = key(
+        "Input features of the model. `C{1..26}` in a name expands to C1 through C26.",
+        [{"name": "user_id", "kind": "categorical"}],
+        min_length=1,
+    )
+    computed: dict[str, ComputedSection] | None = key(
+        "Columns computed by your own Python functions, keyed by name. Features read them like any "
+        "other column. If null, there are none.",
+        {"band": {"function": "shop_features:price_band", "of": {"price": "number"}}},
+        default=None,
+    )
+    statistics: Literal["auto"] | StatisticsSection | None = key(
+        "Real-time counts and rates per ID, added to the model as numeric inputs. Give `auto` or a "
+        "mapping. If null, nothing is counted.",
+        "auto",
+        {"windows": ["1h", "1d"]},
+        default=None,
+    )
+    missing: tuple[str, ...] | None = key(
+        "Strings that mean a missing value, in any column. If null, common ones such as null and NaN "
+        "are used.",
+        ["", "-", "unknown"],
+        max_length=200,
+        default=None,
+    )
+    model: ModelSection = key(
+        "Model architecture and its settings. A job with `bandit` leaves it out.",
+        {"kind": "deepfm", "dim": 16},
+    )
+    bandit: BanditSection | None = key(
+        "Makes the model a contextual bandit, for a job that trains on its own choices. If null, `model` "
+        "is used.",
+        {"item": "item_id"},
+        default=None,
+    )
+    base: BaseSection | None = key(
+        "Frozen base model on top of which this job trains a correction. If null, there is none.",
+        {"job": "weekly.yaml"},
+        default=None,
+    )
+    calibration: CalibrationSection | None = key(
+        "Calibrates predictions online against recent labels, optionally per segment. If null, "
+        "predictions are not adjusted.",
+        {"by": "device", "values": ["phone", "tablet", "web"]},
+        default=None,
+    )
+    tables: dict[str, TableSection] = key(
+        "Embedding tables, keyed by name. Features use the table `default` unless they name another.",
+        {"default": {"optimizer": {"kind": "adagrad", "learning_rate": 0.1}}},
+        default_factory=dict,
+    )
+    dense: DenseSection = key(
+        "Training settings for the dense weights: biases, weights of numeric features, and layers.",
+        {"optimizer": {"kind": "adam"}},
+        default=DenseSection(),
+    )
+    train: TrainSection = key("Training settings.", {"batch_size": 256}, default=TrainSection())
+    serve: ServingConfig = key(
+        "Settings for the prediction servers.", {"listen": "0.0.0.0:8500"}, default=ServingConfig()
+    )
+    store: StoreSection | None = key(
+        "Checkpoint store. If null, the model is lost when the process exits.",
+        {"url": "runs/clicks/store"},
+        default=None,
+    )
+    init_from: InitFromSection | None = key(
+        "Checkpoint of another model to warm-start from. If null, training starts from scratch.",
+        {"store": "runs/clicks-monday/store"},
+        default=None,
+    )
+    admin: Annotated[AdminSection | None, BeforeValidator(_no_off)] = key(
+        "Admin service that `ps-admin` connects to. null or off disables it.",
+        "off",
+        {"listen": "127.0.0.1:8600"},
+        default=AdminSection(),
+    )
+    status_page: Annotated[StatusPageSection | None, BeforeValidator(_no_off)] = key(
+        "Live status page for browsers, with metrics for Prometheus. null or off disables it.",
+        "off",
+        {"listen": "127.0.0.1:8700"},
+        default=StatusPageSection(),
+    )
+    tracing: TracingSection | None = key(
+        "Destination for request traces. If null, tracing is off and has no overhead.",
+        {"endpoint": "http://127.0.0.1:4317"},
+        default=None,
+    )
+    guard: Annotated[GuardSection | None, BeforeValidator(_no_off)] = key(
+        "Detects bad data, and stops updates trained on it from reaching the replicas of `trilith "
+        "serve`. null or off disables it.",
+        "off",
+        {"webhook": "${ALERTS_URL}"},
+        default=GuardSection(),
+    )
+    cluster: ClusterSection = key(
+        "Settings for running the job on a Ray cluster.",
+        {"workers": 4, "replicas": 2},
+        default=ClusterSection(),
+    )

@@ -1,0 +1,199 @@
+"""The job file's source and stages sections, with the keys of each data format."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Discriminator, Field
+
+from trilith.base.section import Text, key
+from trilith.ingest.sources.json_types import JsonType
+from trilith.ingest.sources.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.job.schema.event_source import EventSource, FilesSource, order_by_key, path_key
+from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
+from trilith.job.schema.section import PydanticSection
+
+
+def _record_bytes_key() -> Any:
+    return key(
+        "Maximum size of a record in bytes. Larger records are quarantined.",
+        4_194_304,
+        ge=1,
+        le=1 << 30,
+        default=1 << 20,
+    )
+
+
+def _delimiter_key(default: str) -> Any:
+    return key("Field delimiter, of one or more characters.", ";", "::", default=default)
+
+
+class _Delimited(FilesSource):
+    columns: tuple[Text, ...] | None = key(
+        "Column names, in order. If null, they are read from the header.",
+        ["shown_at", "user_id", "clicked"],
+        min_length=1,
+        default=None,
+    )
+    header: bool = key("Whether files begin with a header.", False, default=True)
+    quote: str | None = key(
+        "Quote character around values that contain the delimiter. If null, or if the delimiter has "
+        "several characters, quotes are ordinary characters.",
+        None,
+        default='"',
+    )
+    newlines_in_values: bool = key(
+        "Whether quoted values may span several lines. This makes reading slower.",
+        True,
+        default=False,
+    )
+    typed_header: bool = key(
+        "Whether header names have a type suffix (user_id:token), which is removed.",
+        True,
+        default=False,
+    )
+    encoding: Text = key(
+        "Text encoding of files that have no byte order mark.", "latin-1", default="utf-8"
+    )
+    decimal: Literal[".", ","] | None = key(
+        "Decimal separator in numeric columns. If null, it is a dot, or a comma if `thousands` is a "
+        "dot; files whose numbers look different are rejected.",
+        ",",
+        default=None,
+    )
+    thousands: str | None = key(
+        "Thousands separator in numeric columns. If null, numbers have none.",
+        ".",
+        min_length=1,
+        max_length=1,
+        pattern=r"[^\w+-]",
+        default=None,
+    )
+    max_record_bytes: int = _record_bytes_key()
+
+
+class CsvSource(_Delimited):
+    """CSV files with any delimiter, uncompressed or compressed with gzip or zstd."""
+
+    format: Literal["csv"]
+    delimiter: Text = _delimiter_key(",")
+
+
+class TsvSource(_Delimited):
+    """Tab-separated files, uncompressed or compressed with gzip or zstd."""
+
+    format: Literal["tsv"]
+    delimiter: Text = _delimiter_key("\t")
+
+
+class JsonlSource(FilesSource):
+    """JSON Lines files, optionally compressed with gzip or zstd. Nested fields are columns "outer.inner"."""
+
+    format: Literal["jsonl"]
+    columns: dict[str, JsonType] | None = key(
+        "Required JSON type of each field. Records with other types are quarantined. If null, any type "
+        "is accepted.",
+        {"user_id": "string", "price": "number"},
+        default=None,
+    )
+    max_record_bytes: int = _record_bytes_key()
+
+
+class ParquetSource(FilesSource):
+    """Parquet files, or a Delta or Iceberg table."""
+
+    format: Literal["parquet"]
+    catalog: Text | dict[str, str | bool | Annotated[int, Field(le=2**63 - 1)]] | None = key(
+        "Iceberg catalog, given by its name in PyIceberg's configuration or by its properties. `path` "
+        "is then a table identifier, such as shop.clicks. If null, `path` is a file location.",
+        "production",
+        {"type": "rest", "uri": "https://catalog:8181"},
+        default=None,
+        repr=False,
+    )
+    read_with: Literal["pyarrow", "ray_data"] = key(
+        "Library that decodes the files. ray_data spreads decoding over a cluster (needs the 'data' "
+        "extra).",
+        "ray_data",
+        default="pyarrow",
+    )
+
+
+class ArrowSource(FilesSource):
+    """Arrow IPC or Feather files."""
+
+    format: Literal["arrow"]
+
+
+class MovieLensSource(EventSource):
+    """MovieLens as published, 1M (ratings.dat) or 100K (*.inter), with users.dat and movies.dat."""
+
+    format: Literal["movielens"]
+    path: str = path_key()
+    order_by: str | None = order_by_key("timestamp")
+
+
+class MovieTweetingsSource(EventSource):
+    """MovieTweetings as published: ratings.dat, with movies.dat if it is beside it."""
+
+    format: Literal["movietweetings"]
+    path: str = path_key()
+    order_by: str | None = order_by_key("timestamp")
+
+
+class CriteoSource(FilesSource):
+    """The Criteo display advertising logs as published: label, I1 to I13, C1 to C26."""
+
+    format: Literal["criteo"]
+
+
+class AvazuSource(FilesSource):
+    """The Avazu click log as published. event_ts_us is derived from its hour column."""
+
+    format: Literal["avazu"]
+
+
+SourceSection = Annotated[
+    CsvSource
+    | TsvSource
+    | JsonlSource
+    | ParquetSource
+    | ArrowSource
+    | EmbeddedLogSource
+    | KafkaSourceSection
+    | MovieLensSource
+    | MovieTweetingsSource
+    | CriteoSource
+    | AvazuSource
+    | ClickStreamSpec
+    | WideStreamSpec,
+    Discriminator("format"),
+]
+
+
+class StagesSection(PydanticSection):
+    """Trains on historical data first, at full speed and in event time order, and then switches to `source`
+    exactly where the history ends. Each event is taken from only one of the two.
+    """
+
+    history: SourceSection = key(
+        "Source of the historical data, with the same columns as `source`.",
+        {"format": "parquet", "path": "history/*.parquet"},
+    )
+    since: Text | None = key(
+        "Date or time at which the history starts, in UTC unless it has a zone. If null, it starts at "
+        "its first event.",
+        "2026-09-01",
+        default=None,
+    )
+    until: Text | None = key(
+        "Date or time of the switch: earlier events come from the history, and the rest from `source`. "
+        "It is fixed when a model is created. If null, the history's newest event sets it.",
+        "2026-12-01T00:00:00Z",
+        default=None,
+    )
+    passes: int = key(
+        "Number of passes over the history. Only the first pass counts toward metrics.",
+        2,
+        ge=1,
+        le=10_000,
+        default=1,
+    )

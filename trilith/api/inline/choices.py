@@ -1,0 +1,70 @@
+"""Choose slates with an inline engine, from the same requests as a server."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from trilith.api.inline.single_records import time_of, value_of
+from trilith.model.event_time import EventTimeSpec
+from trilith.serving.exploration.messages import ask_for_slate, explore_of
+from trilith.serving.exploration.policies import SlateRequest
+from trilith.serving.predict.cells import WireRequest
+from trilith.serving.predict.fast_path import FastPathReader
+from trilith.serving.predict.query import read_query, rules_of
+from trilith.serving.requests import compact_request
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.serving.exploration.policies import Explore, Slate
+
+    Record = dict[str, Any]
+
+
+class InlineChooser:
+    """The slates of an engine's current state. Not thread-safe."""
+
+    def __init__(self, engine: InlineEngine) -> None:
+        spec, serve = engine.predictor.spec, engine.plan.serve
+        given = spec, serve.max_candidates, serve.max_ids
+        self._engine, self._rules = engine, rules_of(*given)
+        self._reader = FastPathReader(*given) if FastPathReader.can_read(spec) else None
+        self._columns = {*self._rules.fields, *self._rules.also, *self._rules.histories}
+
+    def choose(
+        self,
+        context: Record,
+        candidates: Sequence[Record],
+        places: int | None,
+        explore: Explore | None,
+        request_id: str,
+    ) -> Slate:
+        """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
+        plan, predictor = self._engine.plan, self._engine.predictor
+        known = [self._known(one) for one in candidates]
+        # Candidates without any of the model's columns are a mistake, which read_query() reports.
+        request = compact_request(self._known(context), known if any(known) else candidates)
+        ask_for_slate(request, places, explore)
+        named = None if explore is None else request.explore
+        explore = explore_of(named, request.places, predictor.default_policy)
+        wanted = SlateRequest(explore, request_id, plan.serve.random_share)
+        time, now_us = plan.examples.event_time, self._engine.clock.now_us()
+        if isinstance(time, EventTimeSpec) and value_of(context, time.column) is not None:
+            now_us = time_of(context, time, "predicted")
+        features = None
+        if self._reader is not None:
+            parsed = self._reader.decode(request.SerializeToString())
+            if isinstance(parsed, WireRequest):
+                features = self._reader.features(parsed, now_us)
+        if features is None:
+            found = predictor.predict(read_query(request, self._rules, now_us), wanted)
+        else:
+            found = predictor.predict_features(features, wanted)
+        assert found.slate is not None  # noqa: S101  # it was requested
+        return found.slate
+
+    def _known(self, record: Record) -> Record:
+        if record.keys() <= self._columns:
+            return record
+        return {name: one for name in self._columns if (one := value_of(record, name)) is not None}

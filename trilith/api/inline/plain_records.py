@@ -1,0 +1,149 @@
+"""The fast path for single records, which computes feature IDs in Python and calls one kernel.
+
+It serves logistic regression and factorization machines with categorical and untransformed numeric features.
+Anything unusual is left to the general path, which is the reference and reports errors. Both give the same
+model.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.batch import Batch
+from trilith.model.candidates import Candidates, forward_candidates
+from trilith.model.features.categorical import Categorical
+from trilith.model.features.numeric import LARGEST_INPUT, Numeric
+from trilith.model.fids import IDENTITY_BITS, identity_of
+from trilith.model.flatten import Flat
+from trilith.model.labels import LARGEST_LABEL, LabelSpec
+from trilith.model.loss import finite_predictions
+from trilith.model.missing import USUAL_MISSING
+from trilith.model.normalised import QUANTILES, Normaliser
+from trilith.model.platt import scaling_of
+from trilith.ps.optimizers import Kalman
+from trilith.ps.stream import Span
+from trilith.worker.example_learners import ExampleLearner
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.ps.example_push import ShardSteps
+    from trilith.worker.learners import Learner
+
+_NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
+_identity_of_text = lru_cache(maxsize=1 << 16)(identity_of)
+
+
+class PlainRecords:
+    """The fast path for one engine. Call finish() before anything else reads the shard's offsets or changes it."""
+
+    def __init__(self, engine: InlineEngine, learner: ExampleLearner, label: LabelSpec) -> None:
+        features = engine.plan.examples.features
+        self._ids = [(one.columns[0], one.slot << IDENTITY_BITS) for one in features.with_fids]
+        self._numbers = [one.columns[0] for one in features.dense]
+        self._label, self._loss, self._layout = label.column, label.loss, features.layout
+        self._shard, self._model = engine.shards[0], engine.plan.make_model()
+        self._normaliser = Normaliser(features.layout)
+        self._fids = np.zeros(len(self._ids), np.uint64)
+        dense, labels = np.zeros((1, len(self._numbers)), np.float32), np.zeros(1, np.float32)
+        spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
+        self._batch = Batch(1, {}, dense, times, labels, spans)
+        flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
+        self._example = replace(learner.examples_of(self._batch, flat), inputs=dense.copy())
+        self._steps: ShardSteps | None = None
+
+    @classmethod
+    def of(cls, engine: InlineEngine, learner: Learner) -> PlainRecords | None:
+        """Return the fast path for an engine, or None if its model needs the general path."""
+        plan, examples = engine.plan, engine.plan.examples
+        features, label = examples.features, examples.label
+        extras = (
+            *(examples.explode, examples.named, examples.weight, examples.sampling),
+            *(examples.checks, features.computed, features.enrichers, features.held),
+            *(features.slate_columns, plan.train.unique, scaling_of(plan.make_model())),
+        )
+        is_plain = (
+            not any(extras)
+            and all(isinstance(one.optimizer, Kalman) for one in plan.shards[0].tables)
+            and features.missing == USUAL_MISSING
+            and not any("." in name for name in examples.columns)
+            and 0 < len(features.slots) == len(features.with_fids)
+            and all(type(one) is Categorical for one in features.with_fids)
+            and all(
+                type(one) is Numeric
+                and (one.normalised, one.transform, one.missing) == (True, "none", None)
+                for one in features.dense
+            )
+        )
+        if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
+            return None
+        # Its subclasses add the logits of other models.
+        return cls(engine, learner, label) if type(learner) is ExampleLearner else None
+
+    def predict(self, record: Mapping[str, Any]) -> float | None:
+        """Return a record's prediction, or None if the record needs the general path."""
+        if not self._read(record):
+            return None
+        steps = self._steps or self._begin()
+        if self._numbers:
+            self._normalize(steps, {})
+        found = steps.predict()
+        return self._predict_as_served() if found is None else found
+
+    def learn(self, record: Mapping[str, Any], event_ts_us: int) -> float | None:
+        """Train on a record and return its prediction, or return None if it needs the general path."""
+        label: Any = record.get(self._label)
+        if type(label) not in _NUMBERS or not self._read(record):
+            return None
+        if not (0 <= label <= LARGEST_LABEL if self._loss.of_numbers else label in (0, 1)):
+            return None
+        self._example.labels[0] = label
+        steps = self._steps or self._begin()
+        if not self._numbers:
+            return steps.learn(event_ts_us)
+        quantiles = self._normaliser.gradient(self._batch.dense)
+        self._normalize(steps, quantiles)
+        return steps.learn(event_ts_us, quantiles)
+
+    def finish(self, span: Span) -> None:
+        """Tell the shard which stream offsets the records since the last call had."""
+        steps, self._steps = self._steps, None
+        if steps is not None and span.begin < span.end:
+            steps.finish(span)
+
+    def _begin(self) -> ShardSteps:
+        self._steps = self._shard.steps(self._example)
+        return self._steps
+
+    def _read(self, record: Mapping[str, Any]) -> bool:
+        """Write a record's feature IDs and numbers into the example. Return False if a value is unusual."""
+        for at, (column, prefix) in enumerate(self._ids):
+            value = record.get(column)
+            identity = _identity_of_text(value) if type(value) is str else identity_of(value)
+            if identity is None:
+                return False
+            self._fids[at] = prefix | identity
+        for at, column in enumerate(self._numbers):
+            number = math.nan if (value := record.get(column)) is None else value
+            if type(number) not in _NUMBERS or abs(number) > LARGEST_INPUT:
+                return False
+            self._batch.dense[0, at] = number
+        return True
+
+    def _normalize(self, steps: ShardSteps, own: Mapping[str, Any]) -> None:
+        known = steps.dense_weights(QUANTILES)
+        self._example.inputs[:] = self._normaliser.scores(self._batch.dense, known, own)
+
+    def _predict_as_served(self) -> float | None:
+        """Predict with the initial weights for IDs that have no row, as a server does."""
+        fids, each = self._fids, np.arange(len(self._fids))
+        rows, dense = self._shard.table(self._example.table).pull(fids), self._shard.pull_dense()
+        given = Candidates(self._layout, 1, each, 0, each, fids, rows, self._batch.dense, dense)
+        found = finite_predictions(self._loss, forward_candidates(self._model, given))
+        return None if found is None else float(found[0])

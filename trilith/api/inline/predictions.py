@@ -1,0 +1,62 @@
+"""Predict records with an inline engine, in the same way as `trilith score`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.tools.scoring.regrouping import Spill, whole_slates
+from trilith.tools.scoring.scorers import StoredScorer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.base.arrays import F32, I64
+    from trilith.ingest.stream.events import EventChunk
+    from trilith.tools.scoring.records import ExampleReader
+
+
+class Predictions(NamedTuple):
+    """The predictions in input order (float32[n, outputs]), with NaN for each record in `rejected`."""
+
+    values: F32
+    rejected: dict[int, str]
+
+
+def predicted(
+    engine: InlineEngine, reader: ExampleReader, chunks: Iterable[EventChunk]
+) -> Predictions:
+    """Predict every record, or every item if records have lists. Raises FeatureError or ServingError."""
+    if not reader.slate_columns:
+        return _predicted(engine, reader, chunks)
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        spill = Spill(Path(folder, "records"))
+        return _predicted(engine, reader, whole_slates(chunks, reader.slate_keys, spill))
+
+
+def _predicted(
+    engine: InlineEngine, reader: ExampleReader, chunks: Iterable[EventChunk]
+) -> Predictions:
+    scorer, outputs = StoredScorer(engine.predictor), len(reader.answers)
+    records: list[I64] = [np.empty(0, np.int64)]
+    values: list[F32] = [np.empty((0, outputs), np.float32)]
+    rejected: dict[int, str] = {}
+    for chunk in chunks:
+        without = {one.offset: one.reason for one in chunk.rejected}
+        if len(chunk.offsets):
+            examples = reader.examples_of(chunk)
+            records.append(chunk.offsets[examples.rows])
+            values.append(np.full((len(examples.rows), outputs), np.nan, np.float32))
+            if len(examples.usable):
+                values[-1][examples.usable] = scorer.score(examples).reshape(-1, outputs)
+            rejected |= {int(records[-1][at]): why for at, why in examples.unusable.items()}
+            without |= {int(chunk.offsets[row]): why for row, why in examples.without.items()}
+        rejected |= without
+        records.append(np.fromiter(without, np.int64))
+        values.append(np.full((len(without), outputs), np.nan, np.float32))
+    order = np.argsort(np.concatenate(records), kind="stable")
+    return Predictions(np.concatenate(values)[order], dict(sorted(rejected.items())))

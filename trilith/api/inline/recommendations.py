@@ -1,0 +1,100 @@
+"""Respond to Recommend requests with an inline engine, in the same way as a server but without threads."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import SpecError
+from trilith.model.fids import IDENTITY_BITS
+from trilith.model.models.recommender import Recommending
+from trilith.model.recommender.tables import ITEMS
+from trilith.ps.state.names import name_tables_in
+from trilith.serving.predict.given_histories import user_histories
+from trilith.serving.predict.query import rules_of
+from trilith.serving.recommend.messages import recommendation_from
+from trilith.serving.recommend.recommender import Recommender
+from trilith.serving.recommend.request_rules import context_of
+from trilith.serving.recommend.sourced import recommender_of
+
+if TYPE_CHECKING:
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.base.arrays import U64
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.recommend.keeper import CatalogKeeper
+    from trilith.serving.recommend.messages import Recommendation
+
+
+class InlineRecommender:
+    """The recommendations of an engine's current state. Not thread-safe."""
+
+    def __init__(self, engine: InlineEngine) -> None:
+        """Create the recommender. Raises SpecError if the model does not recommend."""
+        serve, self._spec = engine.plan.serve, engine.predictor.spec
+        found = recommender_of(
+            engine.predictor,
+            serve.recommend,
+            engine.clock,
+            serve.max_candidates,
+            serve.random_share,
+        )
+        if found is None:
+            raise SpecError(
+                "this model has no item feature to recommend; use Model('recommender', user=..., "
+                "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
+            )
+        self._engine, self._recommender = engine, found
+        self._rules = rules_of(self._spec, serve.max_candidates, serve.max_ids)
+        self._loaded_at: int | None = None
+
+    def user_column(self) -> str:
+        """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
+        spec, model = self._spec, self._engine.plan.make_model()
+        ids = {
+            one.name: one.columns[0]
+            for one in spec.features
+            if one.kind == "categorical" and one.attribute_of is None
+        }
+        del ids[str(spec.recommended)]
+        users = [one.by for one in user_histories(spec) if one.by in ids][:1] or list(ids)
+        if isinstance(model, Recommending):
+            users = [model.options.user]
+        if len(users) != 1:
+            example = ids[users[0]] if users else "FEATURE"
+            raise SpecError(
+                f"it is not clear which feature identifies the user; pass a mapping such as {{{example!r}: 7}}"
+            )
+        return ids[users[0]]
+
+    def recommend(self, request: pb.RecommendRequest) -> Recommendation:
+        """Return the response to a request. Raises BadRequestError."""
+        engine, recommender = self._engine, self._recommender
+        context = context_of(request, self._rules, engine.clock.now_us())
+        if isinstance(recommender, Recommender):
+            self._load(recommender.keeper)
+        else:
+            recommender.before_scan = partial(self._load, recommender.filtered.keeper)
+        best = recommender.recommend(request, context)
+        prediction = replace(best.prediction, staleness_s=0.0, known=None)
+        among = best.among
+        if not isinstance(recommender, Recommender):
+            # No replica holds the table, which has one more row for the counts of all items.
+            among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
+        return recommendation_from(prediction, best.items, among, best.reasons)
+
+    def _load(self, keeper: CatalogKeeper) -> None:
+        """Bring the catalog up to date if the model has read records since the last time."""
+        if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
+            keeper.load(self._items())
+            self._loaded_at = trained
+
+    def _items(self) -> U64:
+        """Return the feature IDs of all items whose original ID is stored."""
+        [slot] = (one.slot for one in self._spec.with_fids if one.name == self._spec.recommended)
+        shards = self._engine.shards
+        [names, *_] = name_tables_in(table.name for table in shards[0].spec.tables)
+        fids = np.concatenate([shard.table(names).export().fids for shard in shards])
+        return np.sort(fids[fids >> np.uint64(IDENTITY_BITS) == slot])

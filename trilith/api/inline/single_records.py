@@ -1,0 +1,193 @@
+"""Predict and train on one record at a time."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.api.inline.plain_records import PlainRecords
+from trilith.api.inline.predictions import predicted
+from trilith.base.errors import SpecError
+from trilith.base.interrupts import deferred_interrupts
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.python_records import values_column
+from trilith.ingest.sources.json_values import member
+from trilith.ingest.stream.events import EventChunk
+from trilith.job.plan import source_columns
+from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.features.rows import InputRows
+from trilith.model.slates import DRAWN_SLATE
+from trilith.model.times import plain_time_us
+from trilith.ps.stream import Span
+from trilith.tools.scoring.records import ExampleReader
+from trilith.worker.step import BatchResult
+from trilith.worker.stream.micro_batch import MicroBatch
+from trilith.worker.stream.preparation import Prepared, prepare
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from trilith.api.inline.engine import InlineEngine
+    from trilith.worker.learners import Ready
+
+    Record = Mapping[str, Any]
+
+# The stream partition of all single records.
+_PARTITION = "records"
+_SCORED_TOGETHER = 4_096
+
+
+class SingleRecords:
+    """The one-record interface of an engine. Call flush() before using the engine in any other way."""
+
+    def __init__(self, engine: InlineEngine) -> None:
+        plan, examples = engine.plan, engine.plan.examples
+        self._engine, self._shard = engine, engine.shards[0]
+        self._learner = engine.learner()
+        self._columns = source_columns(examples, plan.train)
+        self._draws = DRAWN_SLATE in examples.features.slate_columns
+        time = examples.event_time
+        self._time = time if isinstance(time, EventTimeSpec) else None
+        self._clock = time if isinstance(time, OffsetClock) else OffsetClock()
+        self._max_jump_us = (plan.train.max_jump_s or math.inf) * 1e6
+        # The time of the previous record, if it was too far ahead to be trusted alone.
+        self._doubted_us: int | None = None
+        self._offset = engine.client.positions().get(_PARTITION, 0)
+        self._plain = PlainRecords.of(engine, self._learner)
+        # The records of the fast path that are not in the metrics yet, with their times and predictions.
+        self._unscored: list[tuple[Record, int, float]] = []
+
+    def predict(self, record: Record) -> list[float]:
+        """Return a record's prediction for each label. Raises RecordsError if it is invalid."""
+        found = None if self._plain is None else self._plain.predict(record)
+        if found is not None:
+            return [found]
+        engine = self._engine
+        available = [name for name in self._columns if value_of(record, name) is not None]
+        reader = ExampleReader(
+            replace(engine.plan.examples, explode=None),
+            available,
+            engine.clock.now_us(),
+            engine.event_ts_us,
+            has=lambda _: False,
+        )
+        columns = _columns_of([record], reader.columns)
+        chunk = EventChunk(Span(_PARTITION, 0, 1), np.zeros(1, np.int64), columns)
+        values, rejected = predicted(engine, reader, [chunk])
+        if rejected:
+            raise RecordsError(f"the record cannot be predicted: {rejected[0]}")
+        first: list[float] = values[0].tolist()
+        return first
+
+    def learn(self, record: Record) -> None:
+        """Train on a record, which the caller must not change. Raises RecordsError, and then changes nothing."""
+        if self._draws:
+            raise SpecError("negatives.draw takes negatives from a whole table; use partial_fit")
+        event_ts_us = self._event_time(record)
+        try:
+            prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
+            if prediction is not None:
+                self._unscored.append((record, event_ts_us, prediction))
+        except KeyboardInterrupt as error:  # deferring it would take as long as the step
+            error.add_note("The model may have trained on this record without counting it.")
+            raise
+        if prediction is None or len(self._unscored) >= _SCORED_TOGETHER:
+            self.flush()
+        if prediction is None:
+            ready = self._ready(record, event_ts_us)
+            with deferred_interrupts():
+                self._learner.offer(ready)
+                self._learner.advance()
+                self._offset += 1
+                self._engine.ledger.account(*self._learner.collect()[0])
+                self._engine.forget_changes()
+
+    def flush(self) -> None:
+        """End the fast path's run of records, and add them to the metrics."""
+        if self._plain is None:
+            return
+        with deferred_interrupts():
+            unscored, self._unscored = self._unscored, []
+            self._offset += len(unscored)
+            self._plain.finish(Span(_PARTITION, self._offset - len(unscored), self._offset))
+            if unscored:
+                records, times, predictions = zip(*unscored, strict=True)
+                prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
+                self._engine.ledger.account(
+                    prepared, BatchResult(np.array(predictions, np.float32))
+                )
+                self._engine.forget_changes()
+
+    def _ready(self, record: Record, event_ts_us: int) -> Ready:
+        prepared = self._prepared(self._micro_batch([record], [event_ts_us]))
+        for one in prepared.records.rejected:
+            found = "" if one.value is None else f" (found {one.value})"
+            raise RecordsError(f"the record cannot be trained on: {one.reason}{found}")
+        return self._engine.readied(prepared, self._learner)
+
+    def _prepared(self, records: MicroBatch) -> Prepared:
+        plan = self._engine.plan
+        [prepared] = prepare([records], plan.examples, self._engine.clock, None, plan.train.unique)
+        return prepared
+
+    def _micro_batch(
+        self, records: Sequence[Record], times: Sequence[int], back: int = 0
+    ) -> MicroBatch:
+        """Return records as a part of the stream that begins `back` records before its current end."""
+        place, count = self._shard.trained.records - back, len(records)
+        return MicroBatch(
+            place,
+            place + count,
+            (_PARTITION,),
+            (self._offset - back,),
+            None,
+            np.arange(place, place + count),
+            _columns_of(records, self._columns),
+            np.array(times, np.int64),
+        )
+
+    def _event_time(self, record: Record) -> int:
+        """Return a record's time. Without one, or with one that is too far ahead, return the model's time."""
+        trained, time = self._shard.trained, self._time
+        if time is None:
+            return self._clock.start_us + trained.records * self._clock.step_us
+        if value_of(record, time.column) is None:
+            return trained.event_ts_us
+        found = time_of(record, time, "trained on")
+        doubted, self._doubted_us = self._doubted_us, None
+        if not trained.event_ts_us or found - trained.event_ts_us <= self._max_jump_us:
+            return found
+        if doubted is not None and abs(found - doubted) <= self._max_jump_us:
+            return found  # two records agree, so the stream has a gap
+        self._doubted_us = found
+        self._engine.ledger.retimed += 1
+        return trained.event_ts_us
+
+
+def time_of(record: Record, time: EventTimeSpec, use: str) -> int:
+    """Return a record's time in microseconds. Raises RecordsError, which says that it cannot be `use`."""
+    value = value_of(record, time.column)
+    found = plain_time_us(value, time.format) if time.zone is None else None
+    if found is None:
+        rows = InputRows(_columns_of([record], [time.column]), np.zeros(1, np.int64))
+        found = int(time.extract(rows)[0])
+        for one in rows.rejections.values():
+            raise RecordsError(f"the record cannot be {use}: {one.reason} (found {value})")
+    return found
+
+
+def value_of(record: Record, column: str) -> Any:
+    """Return a record's value in a column, which may be a member such as "user.id", or None."""
+    return record.get(column) if column in record or "." not in column else member(record, column)
+
+
+def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
+    """Return these fields of the records as columns. Raises RecordsError for a value of an unsupported type."""
+    columns = {
+        name: values_column(name, [value_of(one, name) for one in records]) for name in names
+    }
+    return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})

@@ -1,0 +1,94 @@
+"""Compare the demo's model, second by second, with an oracle that knows the true click probabilities."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.numbers import numbers_of
+from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.metrics.spec import MetricsSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.base.clock import Clock
+    from trilith.demo.site import ClickModel
+    from trilith.model.batch import Batch
+    from trilith.worker.stream.micro_batch import MicroBatch
+
+_SPEC = MetricsSpec(window_s=None, frozen_s=None)
+
+
+@dataclass(frozen=True, slots=True)
+class Second:
+    """The metrics of one second of the run, which ends at `at_s`."""
+
+    at_s: float
+    model: ProgressiveMetrics
+    oracle: ProgressiveMetrics
+
+    @property
+    def examples(self) -> int:
+        return self.model.totals().examples
+
+
+class Comparison:
+    """Compares the model's predictions with the simulated visitors' true click probabilities.
+
+    The training thread calls observe(). Read the results after it has finished.
+    """
+
+    def __init__(self, clock: Clock, taste: ClickModel) -> None:
+        self.seconds: list[Second] = []
+        self._clock = clock
+        self._taste = taste
+        self.start()
+
+    def start(self) -> None:
+        self._started_s = self._clock.monotonic_s()
+
+    def observe(self, records: MicroBatch, batch: Batch, probabilities: F32) -> None:
+        """Score a batch. Row i of `records` and of `batch` is the same example."""
+        if batch.labels is None:
+            return
+        number = int(self._clock.monotonic_s() - self._started_s)
+        if not self.seconds or self.seconds[-1].at_s < number + 1:
+            self.seconds.append(
+                Second(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
+            )
+        users, items, positions = (
+            numbers_of(records.columns.column(name)).values.astype(np.int64)
+            for name in ("user", "item", "position")
+        )
+        truth = self._taste.probability(users, items, batch.event_ts_us).astype(np.float32)
+        truth *= self._taste.attention(positions)
+        now = self.seconds[-1]
+        now.model.update(probabilities, batch.labels, batch.event_ts_us)
+        now.oracle.update(truth, batch.labels, batch.event_ts_us)
+
+    def totals(self) -> Second:
+        return merged(self.seconds)
+
+    def last_quarter(self) -> Second:
+        """Return the metrics over the most recent quarter of the examples, rounded up to whole seconds."""
+        wanted = sum(second.examples for second in self.seconds) / 4
+        first = len(self.seconds)
+        found = 0
+        while first > 0 and found < wanted:
+            first -= 1
+            found += self.seconds[first].examples
+        return merged(self.seconds[first:])
+
+
+def merged(seconds: Sequence[Second]) -> Second:
+    together = Second(
+        seconds[-1].at_s if seconds else 0.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC)
+    )
+    for second in seconds:
+        together.model.merge(second.model)
+        together.oracle.merge(second.oracle)
+    return together

@@ -1,0 +1,60 @@
+"""Compare the clicks that the demo's slates earn with those of other rankings of the same candidates."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.api.model import Model
+    from trilith.base.arrays import F64
+    from trilith.demo.site import ClickModel, Visit
+
+RANKINGS = ("live", "frozen", "random", "oracle")
+
+
+class Frozen(NamedTuple):
+    """A copy of the model, taken `at_s` seconds into the run."""
+
+    model: Model
+    at_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Earnings:
+    """The expected clicks of some visits under each of RANKINGS. Until `frozen_s`, frozen equals live."""
+
+    at_s: F64
+    clicks: dict[str, F64]
+    frozen_s: float
+
+    def since_freeze(self, ranking: str) -> float:
+        """Return a ranking's expected clicks per request since the copy was taken."""
+        return float(self.clicks[ranking][self.at_s >= self.frozen_s].mean())
+
+
+def earnings(visits: Sequence[Visit], taste: ClickModel, frozen: Frozen | None) -> Earnings | None:
+    """Score each ranking with the true click probabilities. Returns None if no visit followed the freeze."""
+    if frozen is None or not visits or visits[-1].at_s < frozen.at_s:
+        return None
+    at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
+    is_later, attention = at_s >= frozen.at_s, taste.attention(np.arange(shown.shape[1]))
+    requests = np.repeat(np.arange(len(users)), items.shape[1])
+    # The copy's clock stops too. Otherwise, its statistics would decay to values that it never trained on.
+    others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[is_later][0])}
+    scores = frozen.model.predict(
+        taste.context(users[requests]) | taste.attributes(items.ravel()) | others
+    )
+    truth = taste.probability(users[:, None], items, times_us[:, None])
+    by_copy = np.argsort(-scores.reshape(items.shape))[:, : len(attention)]
+    slates = {
+        "live": shown,
+        "frozen": np.where(is_later[:, None], by_copy, shown),
+        "oracle": np.argsort(-truth)[:, : len(attention)],
+    }
+    clicks = {name: np.take_along_axis(truth, one, 1) @ attention for name, one in slates.items()}
+    return Earnings(at_s, clicks | {"random": truth.mean(axis=1) * attention.sum()}, frozen.at_s)

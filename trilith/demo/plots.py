@@ -1,0 +1,297 @@
+"""The demo's plots: clicks, recovery, sync, model quality, embeddings, staleness, latency and throughput."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.demo.earnings import RANKINGS, Earnings
+from trilith.demo.site import SHOWN
+from trilith.demo.summary import percentile
+from trilith.tools.report import (
+    SINCE_START,
+    Band,
+    Level,
+    LineChart,
+    Plot,
+    Run,
+    Series,
+    freshness_plot,
+    latency_chart,
+    line_chart,
+    rows_plot,
+    speed_plot,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import F64
+    from trilith.demo.comparison import Second
+    from trilith.demo.run import DemoResult
+    from trilith.demo.site import TimedResponse
+    from trilith.worker.metrics.summary import MetricSummary
+
+# The p99 staleness that the demo should achieve on two cores.
+STALENESS_BAR_S = 2.0
+# Seconds with less than this fraction of the busiest second's examples are not plotted.
+_THIN = 0.2
+
+
+def demo_plots(seen: DemoResult, run: Run) -> tuple[Plot, ...]:
+    """Return the demo's plots in display order. `run` holds the data for the standard report plots."""
+    return (
+        *([_earnings_plot(seen.earnings)] if seen.earnings else []),
+        _recovery_plot(seen),
+        _staleness_plot(seen),
+        rows_plot(seen.history),
+        _sync_plot(seen),
+        *freshness_plot(run),
+        _auc_plot(seen),
+        _log_loss_plot(seen),
+        _latency_plot(seen.answers),
+        _latency_over_time_plot(seen.answers),
+        speed_plot(seen.history),
+        _calibration_plot(seen),
+    )
+
+
+def _earnings_plot(found: Earnings) -> Plot:
+    def means(values: F64) -> list[float]:
+        return [float(part.mean()) for part in np.array_split(values, min(len(values), 20))]
+
+    lines = tuple(
+        Series(name, means(found.at_s), means(found.clicks[name]), color, dashed=name != "live")
+        for color, name in enumerate(RANKINGS)
+    )
+    bands = (Band(found.frozen_s, lines[0].xs[-1], "after the freeze"),)
+    chart = LineChart(
+        "Clicks earned", SINCE_START, "clicks per request", lines, "{:.2f}", bands=bands
+    )
+    return Plot(
+        "Clicks earned",
+        "Expected clicks of the served slates (live), and of other rankings of the same candidates. The frozen "
+        "copy of the model no longer trains, so it misses new items and trends. The summary covers the shaded time.",
+        line_chart(chart),
+        tuple((one.name, one.color) for one in lines),
+    )
+
+
+def _recovery_plot(seen: DemoResult) -> Plot:
+    times = [progress.elapsed_s for progress in seen.history]
+    responses = np.searchsorted([response.at_s for response in seen.answers], times)
+    served = Series("impressions served", times, (responses * SHOWN).tolist(), 1)
+    trained = Series("examples trained on", times, [one.examples for one in seen.history], 0)
+    return Plot(
+        "Recovery from a killed shard",
+        "While the shard is down (shaded), the replicas keep serving and training pauses. Training then catches "
+        "up. It always trails serving, because an impression waits for its click.",
+        line_chart(
+            LineChart(
+                "Impressions served and examples trained on",
+                SINCE_START,
+                "total",
+                (served, trained),
+                from_zero=True,
+                bands=_outage(seen),
+            )
+        ),
+        ((served.name, served.color), (trained.name, trained.color)),
+    )
+
+
+def _sync_plot(seen: DemoResult) -> Plot:
+    steps = [
+        (at_s, (after.size_bytes - before.size_bytes) / (after.updates - before.updates) / 1e3)
+        for (_, before), (at_s, after) in pairwise(seen.syncs)
+        if after.updates > before.updates
+    ]
+    size = Series("kB per sync", [at_s for at_s, _ in steps], [kb for _, kb in steps], 0)
+    return Plot(
+        "Sync",
+        "Size of the model updates that a replica applies. Each update holds only the rows that changed.",
+        line_chart(
+            LineChart(
+                "Size of model updates",
+                SINCE_START,
+                "kB per sync",
+                (size,),
+                "{:.1f} kB",
+                from_zero=True,
+                bands=_outage(seen),
+            )
+        ),
+        ((size.name, size.color),),
+    )
+
+
+def _outage(seen: DemoResult) -> tuple[Band, ...]:
+    outage = seen.outage
+    return () if outage is None else (Band(outage.killed_s, outage.recovered_s, ""),)
+
+
+def _auc_plot(seen: DemoResult) -> Plot:
+    model, oracle = _by_second(seen, lambda metrics: metrics.auc)
+    return Plot(
+        "Progressive AUC against the oracle's",
+        "AUC of each second's examples, predicted before training on them. The oracle knows the true "
+        "click probability, so no model can beat it for long.",
+        line_chart(
+            LineChart(
+                "AUC by second, of the model and the oracle",
+                SINCE_START,
+                "AUC",
+                (oracle, model),
+                "{:.4f}",
+                bands=_last_quarter(seen),
+            )
+        ),
+        (("oracle", oracle.color), ("model", model.color)),
+    )
+
+
+def _log_loss_plot(seen: DemoResult) -> Plot:
+    model, oracle = _by_second(seen, lambda metrics: metrics.log_loss)
+    return Plot(
+        "Progressive log loss",
+        "Mean over each second's examples, natural logarithm; lower is better.",
+        line_chart(
+            LineChart(
+                "Log loss by second, of the model and the oracle",
+                SINCE_START,
+                "log loss",
+                (oracle, model),
+                "{:.4f}",
+                bands=_last_quarter(seen),
+            )
+        ),
+        (("oracle", oracle.color), ("model", model.color)),
+    )
+
+
+def _staleness_plot(seen: DemoResult) -> Plot:
+    known = [progress for progress in seen.history if progress.staleness_p50_s is not None]
+    times = [progress.elapsed_s for progress in known]
+    p50 = Series("p50", times, [progress.staleness_p50_s for progress in known], 0)
+    p99 = Series("p99", times, [progress.staleness_p99_s for progress in known], 1)
+    seconds, oldest = _by_whole_second(seen.answers, lambda some: max(a.staleness_s for a in some))
+    responded = Series("oldest weights served", seconds, oldest, 2, dashed=True)
+    return Plot(
+        "Staleness",
+        "Time from reading an example to serving its update (p50 and p99 over both replicas' recent "
+        "updates), and the age of the oldest weights served in each second.",
+        line_chart(
+            LineChart(
+                "Staleness over time",
+                SINCE_START,
+                "seconds",
+                (responded, p50, p99),
+                "{:.2f} s",
+                from_zero=True,
+                bands=_outage(seen),
+                levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
+            )
+        ),
+        (("p50", 0), ("p99", 1), ("oldest weights served", 2)),
+    )
+
+
+def _latency_plot(answers: Sequence[TimedResponse]) -> Plot:
+    latencies = np.array([response.latency_ms for response in answers])
+    metrics = [(name, percentile(latencies, of)) for name, of in (("p50", 50), ("p99", 99))]
+    slowest = f" Slowest: {latencies.max():.1f} ms." if len(latencies) else ""
+    return Plot(
+        "Predict latency",
+        f"Latency of the site's gRPC requests during training, without the slowest 0.5 %.{slowest}",
+        latency_chart(
+            latencies, [(f"{name} {at:.2f} ms", at) for name, at in metrics if at is not None]
+        ),
+        (("requests", 0),),
+    )
+
+
+def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
+    def of(percent: float) -> Callable[[Sequence[TimedResponse]], float]:
+        return lambda some: float(np.percentile([a.latency_ms for a in some], percent))
+
+    seconds, middle = _by_whole_second(answers, of(50))
+    _, slow = _by_whole_second(answers, of(95))
+    return Plot(
+        "Predict latency over time",
+        "The median and the 95th percentile of each second.",
+        line_chart(
+            LineChart(
+                "Latency by second",
+                SINCE_START,
+                "milliseconds",
+                (Series("p95", seconds, slow, 1), Series("p50", seconds, middle, 0)),
+                "{:.2f} ms",
+                from_zero=True,
+            )
+        ),
+        (("p50", 0), ("p95", 1)),
+    )
+
+
+def _calibration_plot(seen: DemoResult) -> Plot:
+    model, oracle = _by_second(seen, lambda metrics: metrics.calibration)
+    return Plot(
+        "Calibration",
+        "Sum of predictions divided by clicks in each second. 1 is perfect; noise affects the oracle too.",
+        line_chart(
+            LineChart(
+                "Calibration by second",
+                SINCE_START,
+                "predictions / clicks",
+                (oracle, model),
+                "{:.3f}",
+                levels=(Level(1.0, ""),),
+            )
+        ),
+        (("oracle", oracle.color), ("model", model.color)),
+    )
+
+
+def _by_second(
+    seen: DemoResult, of: Callable[[MetricSummary], float | None]
+) -> tuple[Series, Series]:
+    seconds = _full(seen.comparison.seconds)
+    times = [second.at_s for second in seconds]
+    return (
+        Series("model", times, [of(second.model.totals()) for second in seconds], 0),
+        Series("oracle", times, [of(second.oracle.totals()) for second in seconds], 1, dashed=True),
+    )
+
+
+def _full(seconds: Sequence[Second]) -> list[Second]:
+    most = max((second.examples for second in seconds), default=0)
+    return [second for second in seconds if second.examples >= _THIN * most]
+
+
+def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:
+    """Return the time range that the summary's last_quarter_auc covers."""
+    seconds = seen.comparison.seconds
+    if not seconds:
+        return ()
+    wanted = seen.comparison.last_quarter().examples
+    found = 0
+    for second in reversed(seconds):
+        found += second.examples
+        if found >= wanted:
+            return (Band(second.at_s - 1.0, seconds[-1].at_s, "last quarter"),)
+    return ()
+
+
+def _by_whole_second(
+    answers: Sequence[TimedResponse], of: Callable[[Sequence[TimedResponse]], float]
+) -> tuple[list[float], list[float]]:
+    """Group responses by second, and return each second's end time and `of(responses)` for that second."""
+    gathered: dict[int, list[TimedResponse]] = defaultdict(list)
+    for response in answers:
+        gathered[int(response.at_s)].append(response)
+    return [number + 1.0 for number in sorted(gathered)], [
+        of(gathered[number]) for number in sorted(gathered)
+    ]

@@ -1,0 +1,108 @@
+"""Summarize a demo run as a flat dict of numbers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.demo.earnings import RANKINGS
+from trilith.serving.replica.replica import SyncTotals
+
+if TYPE_CHECKING:
+    from trilith.demo.run import DemoResult
+
+Number = int | float | None
+
+
+def summarize(seen: DemoResult) -> dict[str, Number]:
+    """Return the metrics of a run. A value is None if there was nothing to measure."""
+    final = seen.final
+    totals = seen.comparison.totals()
+    model, oracle = totals.model.totals(), totals.oracle.totals()
+    quarter = seen.comparison.last_quarter()
+    late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
+    latencies = np.array([response.latency_ms for response in seen.answers])
+    errors = sum(seen.errors.values())
+    return {
+        "examples": final.examples,
+        "shown": seen.shown,
+        "clicks": seen.clicks,
+        "examples_per_s": final.examples / max(final.elapsed_s, 1e-9),
+        "auc": model.auc,
+        "oracle_auc": oracle.auc,
+        "last_quarter_auc": late.auc,
+        "last_quarter_oracle_auc": late_oracle.auc,
+        "last_quarter_auc_gap": _difference(late_oracle.auc, late.auc),
+        "log_loss": model.log_loss,
+        "oracle_log_loss": oracle.log_loss,
+        "normalized_entropy": model.normalized_entropy,
+        "calibration": model.calibration,
+        "staleness_p50_s": final.staleness_p50_s,
+        "staleness_p99_s": final.staleness_p99_s,
+        "rows": final.rows,
+        "rows_admitted": final.rows_admitted,
+        "rows_expired": final.rows_expired,
+        "predict_requests": len(seen.answers) + errors,
+        "predict_p50_ms": percentile(latencies, 50),
+        "predict_p99_ms": percentile(latencies, 99),
+        "predict_errors": errors,
+        "replicas": seen.replicas,
+        "epochs": final.epoch,
+        "quarantined": sum(final.quarantined.values()),
+        "batches_dropped": final.batches_dropped,
+        "elapsed_s": final.elapsed_s,
+        **_earnings(seen),
+        **_sync(seen),
+        **_outage(seen),
+        **_audit(seen),
+    }
+
+
+def _earnings(seen: DemoResult) -> dict[str, Number]:
+    found = seen.earnings
+    return {"frozen_at_s": found.frozen_s if found else None} | {
+        f"{name}_clicks_per_request": found.since_freeze(name) if found else None
+        for name in RANKINGS
+    }
+
+
+def _sync(seen: DemoResult) -> dict[str, Number]:
+    totals = seen.syncs[-1][1] if seen.syncs else SyncTotals()
+    return {
+        "syncs": totals.updates,
+        "rows_per_sync": totals.rows / totals.updates if totals.updates else None,
+        "bytes_per_sync": totals.size_bytes / totals.updates if totals.updates else None,
+    }
+
+
+def _outage(seen: DemoResult) -> dict[str, Number]:
+    outage = seen.outage
+    if outage is None:
+        return dict.fromkeys(("outage_s", "outage_requests", "records_replayed"))
+    return {
+        "outage_s": outage.recovered_s - outage.killed_s,
+        "outage_requests": sum(
+            outage.killed_s <= response.at_s <= outage.recovered_s for response in seen.answers
+        ),
+        "records_replayed": outage.lost_records,
+    }
+
+
+def _audit(seen: DemoResult) -> dict[str, Number]:
+    found = seen.audit
+    return {
+        "user_ids_seen": None if found is None else found.users_seen,
+        "user_rows_admitted": None if found is None else found.users_admitted,
+        "examples_logged": None if found is None else found.examples_logged,
+        "examples_applied": None if found is None else found.examples_applied,
+        "views_miscounted": None if found is None else found.views_miscounted,
+    }
+
+
+def percentile(values: np.typing.NDArray[np.float64], percent: float) -> float | None:
+    return float(np.percentile(values, percent)) if len(values) else None
+
+
+def _difference(one: Number, other: Number) -> float | None:
+    return None if one is None or other is None else one - other
