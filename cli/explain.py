@@ -255,7 +255,7 @@ def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, Feat
 
 
 def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Contribution, int]]:
-    """Sum the contributions of the count features of each ID feature or pair, and return each sum's size.
+    """Sum the contributions of the statistics of each ID feature or pair, and return each sum's size.
 
     Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
     """

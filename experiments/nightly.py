@@ -1,10 +1,10 @@
 """Compare an online model with boosted trees that are retrained every night.
 
 The data is one week of EB-NeRD and nine days of Globo.com (one user in eight, or all with --full). Trilith gets raw columns
-and `statistics: auto`. LightGBM and CatBoost get real-time counters. Every model predicts a day before it trains on that day.
+and `statistics: auto`. LightGBM and CatBoost get live statistics. Every model predicts a day before it trains on that day.
 Means are weighted by examples and exclude the first two days. Intervals come from a bootstrap over days.
 
-The logs, the counters and LightGBM's replay script are not part of the repository (shared/data, shared/nightly).
+The logs, the statistics and LightGBM's replay script are not part of the repository (shared/data, shared/nightly).
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ def model_facts(plan: Plan, model: ModelOptions) -> str:
 
 
 def statistics_facts(plan: Plan) -> str:
-    """Describe the windows of the real-time count features, or suggest them to a ranking job with none."""
+    """Describe the windows of the statistics, or suggest them to a ranking job with none."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
         windows = ", ".join(map(format_duration, statistics.windows_s))

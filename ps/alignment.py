@@ -52,7 +52,7 @@ class Report:
     """A worker's report of its progress in event time. Times are in units of two seconds.
 
     reader: The worker's fencing token and first partition, which together identify its assignment.
-    state: "waiting" for a time window, "read" after fetching its batch's count features, or "idle".
+    state: "waiting" for a time window, "read" after fetching its batch's statistics, or "idle".
     ticks: The event times of a waiting worker's 1st, 2nd, 4th, 8th, ... next example.
     fits_until: The latest event time up to which the worker's records fit into one batch.
     is_live: Whether the worker has ever caught up with a live stream, which limits how long it waits.
@@ -71,7 +71,7 @@ class Window:
     """A worker's permission to train on records up to the event time `end`, in units of two seconds.
 
     batch_size: The maximum number of examples per batch, or None for no limit.
-    has_barrier: Whether the worker may push only after all workers have read their count features.
+    has_barrier: Whether the worker may push only after all workers have read their statistics.
     is_behind: Whether the shards may hold events that are later than the worker's records.
     """
 

@@ -102,7 +102,7 @@ class InspectedRow:
 
     occurrences: The ID's recent count in the admission filter, or None if its feature has no such filter.
     name: The ID's original string, if it is stored.
-    counted: A description of the ID's real-time count features, if it has any.
+    counted: A description of the ID's statistics, if it has any.
     """
 
     table: str

@@ -31,7 +31,7 @@ _REPORT_EVERY_S = 1.0
 
 
 class LeftBehindError(WorkerError):
-    """The worker lagged, so its count features may include future events. It must reread the batch."""
+    """The worker lagged, so its statistics may include future events. It must reread the batch."""
 
 
 class Alignment:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class BatchState(NamedTuple):
-    """The state table updates, such as counters and histories, that are pushed with a batch's gradients.
+    """The state table updates, such as statistics and histories, that are pushed with a batch's gradients.
 
     event_ts_us: The time of the newest counted event, which may be later than the trained examples.
     survives_drop: Whether the updates are pushed even if the gradients are dropped, because the counted

@@ -53,7 +53,7 @@ class JoinEntries:
     shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
     phase: WAITING until the example is written, WRITTEN while late labels can still correct it, then ENDED.
     reported: A bit mask of the labels for which a corrected example was written.
-    tallied: A bit mask of the labels that were already counted for real-time count features.
+    tallied: A bit mask of the labels that were already counted for statistics.
     """
 
     def __init__(self) -> None:

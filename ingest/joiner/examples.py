@@ -53,7 +53,7 @@ def examples_of(
 def counters_of(
     impressions: pa.RecordBatch, spec: JoinSpec, chosen: ChosenActions, at_us: I64, *, shown: bool
 ) -> DueExamples:
-    """Build records that only update count features, for impressions if `shown` or else for actions."""
+    """Build records that only update statistics, for impressions if `shown` or else for actions."""
     names = [name for name in impressions.schema.names if name in (spec.tallied or ())]
     reported = np.ones(chosen.delays_us.shape, np.bool_)
     rows = examples_of(impressions.select(names), spec, chosen, reported, corrects=False)

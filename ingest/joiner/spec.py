@@ -64,7 +64,7 @@ class JoinSpec:
     positive.
 
     remember_us: How long, in event time, impressions are kept for deduplication and actions wait for them.
-    tallied: If set, the impression columns of extra records that only update count features. One is written
+    tallied: If set, the impression columns of extra records that only update statistics. One is written
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
         the example. Each has the event time of its impression or action.
     """

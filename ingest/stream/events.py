@@ -293,7 +293,7 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
 
 
 def only_counted(columns: pa.RecordBatch) -> Bool | None:
-    """Return a mask of the rows that only update count features, or None if the stream has no such rows."""
+    """Return a mask of the rows that only update statistics, or None if the stream has no such rows."""
     at = columns.schema.get_field_index(COUNTER)
     if at < 0 or not pt.is_string(columns.column(at).type):
         return None
@@ -301,7 +301,7 @@ def only_counted(columns: pa.RecordBatch) -> Bool | None:
 
 
 def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
-    """Return a mask of the rows marked `how` for count features: NOT (uncounted), SHOWN or ACTED."""
+    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN or ACTED."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

@@ -63,7 +63,7 @@ def shown_feature(
 
 
 def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRoles | None:
-    """Infer the item, context and user features from a stored model's count features, or return None."""
+    """Infer the item, context and user features from a stored model's statistics, or return None."""
     stored = [one for one in learned.description.features or () if one.kind == Statistic.kind]
     ids = [dict(one.settings).get("ids", "").split(", ") for one in stored]
     if not ids:

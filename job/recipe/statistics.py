@@ -1,4 +1,4 @@
-"""Resolve a job's `statistics` section: which IDs get real-time counts, and which become model inputs."""
+"""Resolve a job's `statistics` section: which IDs get statistics, and which become model inputs."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def with_statistics(
     first_records: FirstRecords,
     base: ModelDescription | None,
 ) -> FeatureSpec:
-    """Add the job's real-time count features, if any. Raises JobFileError.
+    """Add the job's statistics, if any. Raises JobFileError.
 
     slate: The slate ID column. base: The base model, whose statistics the job must provide.
     """
@@ -136,7 +136,7 @@ def _takes_all(
 def _means(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
-    """Yield the running-mean features of `columns` for each single ID feature that has real-time counts."""
+    """Yield the running-mean features of `columns` for each single ID feature that has statistics."""
     contexts: dict[CounterKey, dict[Context, None]] = {}
     for one in inputs:
         if len(one.of.of) == 1:
@@ -161,7 +161,7 @@ def _measured(
 
 
 def _check(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Raise JobFileError if count features are used without event time, or with repeated or drawn examples."""
+    """Raise JobFileError if statistics are used without event time, or with repeated or drawn examples."""
     settings = job.settings
     if not has_clock(job):
         errors.reject(

@@ -112,7 +112,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     statistics: Literal["auto"] | StatisticsSection | None = key(
-        "Real-time counts and rates per ID, added to the model as numeric inputs. Give `auto` or a "
+        "Counts and rates per ID, added to the model as numeric inputs. Give `auto` or a "
         "mapping. If null, nothing is counted.",
         "auto",
         {"windows": ["1h", "1d"]},

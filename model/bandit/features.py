@@ -18,7 +18,7 @@ HEADS = "heads"
 
 # context: Describes the request. history: A context feature without rows of its own.
 # attribute: Describes the item. cross: Combines the context with the item or an attribute.
-# offset: Shifts all candidates alike, such as the position. statistic: A real-time count.
+# offset: Shifts all candidates alike, such as the position. statistic: One of the job's statistics.
 Role = Literal["context", "history", "item", "attribute", "cross", "head", "offset", "statistic"]
 
 

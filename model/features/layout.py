@@ -35,7 +35,7 @@ class FeatureLayout:
     """A model's categorical fields and the names of its dense inputs, in specification order.
 
     normalised: The dense inputs that have a learned scaling. standardised: Those for which it is linear.
-    counted: The number of real-time count features, which come last among the dense inputs.
+    counted: The number of statistics, which come last among the dense inputs.
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item.
     """
@@ -63,7 +63,7 @@ class FeatureLayout:
 
     @property
     def things(self) -> int:
-        """The number of features per example, where all real-time count features together count as one."""
+        """The number of features per example, where all statistics together count as one."""
         return len(self.fields) + len(self.spans) - self.counted + bool(self.counted)
 
     @property

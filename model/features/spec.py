@@ -136,17 +136,17 @@ class FeatureSpec:
 
     @cached_property
     def enrichment(self) -> Enrichment:
-        """The pipeline that fills in stateful features, such as user histories and real-time counts."""
+        """The pipeline that fills in stateful features, such as user histories and statistics."""
         return Enrichment(self.enrichers)
 
     @cached_property
     def statistics(self) -> Statistics | None:
-        """The component that computes real-time count and average features, or None if the job has none."""
+        """The component that computes statistics, or None if the job has none."""
         return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
 
     @property
     def is_live(self) -> bool:
-        """Whether the job has stateful features, such as user histories or real-time counts."""
+        """Whether the job has stateful features, such as user histories or statistics."""
         return bool(self.enrichers)
 
     @property
@@ -322,7 +322,7 @@ class FeatureSpec:
 
     @property
     def given(self) -> tuple[Feature, ...]:
-        """The features that come from records and requests, as opposed to the real-time count features."""
+        """The features that come from records and requests, as opposed to the statistics."""
         counted = 0 if self.statistics is None else len(self.statistics.inputs)
         return self.features[: len(self.features) - counted]
 

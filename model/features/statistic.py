@@ -25,7 +25,7 @@ VIEW = "view"
 
 @dataclass(frozen=True, slots=True)
 class CounterKey:
-    """The ID feature, or pair of ID features, by which a real-time count feature is grouped.
+    """The ID feature, or pair of ID features, by which a statistic is grouped.
 
     If `after` is True, `of` is (user, item), and counts are grouped by the user's last acted-on item and the
     shown item.

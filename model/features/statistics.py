@@ -1,6 +1,6 @@
 """Statistics features: counts, rates and ages of IDs in windows of event time.
 
-A training example gets the counter values from just before its slate was shown. Serving reads the same
+A training example gets the statistics from just before its slate was shown. Serving reads the same
 counters (ps.state.counters) with the same kernels, but does not update them.
 """
 
@@ -116,7 +116,7 @@ class _Seen(NamedTuple):
 
 @dataclass(frozen=True)
 class Statistics(Enricher):
-    """A component that keeps per-ID counters over time windows and derives count and rate features.
+    """A component that keeps per-ID counters over time windows and derives statistics from them.
 
     `labels` names the labels that are counted, and `numbers` names the numeric columns that are averaged.
     """
@@ -204,7 +204,7 @@ class Statistics(Enricher):
     def _measure(
         self, examples: Examples, seen: _Seen | None, places: I64, words: U32, updates: F32
     ) -> F32:
-        """Return an array whose last columns are the count features. In training, also update the counts."""
+        """Return an array whose last columns are the statistics. In training, also update the counts."""
         n, measures = examples.batch.size, self._measures if examples.needs_inputs else _NO_MEASURES
         # Rows of an odd number of cache lines, or an example's values would all compete for one cache set.
         measured = np.empty((len(measures), 16 * ((n + 15) // 16 | 1)), np.float32)
@@ -254,7 +254,7 @@ class Statistics(Enricher):
                 out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
-        """Return the batch unchanged, because feature extraction already read the logged count features."""
+        """Return the batch unchanged, because feature extraction already read the logged statistics."""
         del rows
         return batch
 
@@ -303,7 +303,7 @@ class Statistics(Enricher):
         return Keys(np.append(keys.fids, more), np.concatenate([keys.places, own[None]])), more
 
     def within(self, dense: F32) -> F32:
-        """Return a view (float32[n, k]) of the real-time count features, the last columns of `dense`."""
+        """Return a view (float32[n, k]) of the statistics, the last columns of `dense`."""
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property

@@ -102,7 +102,7 @@ class WindowedCounters(MergeRule):
 
 @dataclass(frozen=True, slots=True)
 class CounterValues:
-    """The decoded real-time counters of n IDs at one event time.
+    """The decoded statistics of n IDs at one event time.
 
     outcomes: The counted event types: "views", then the label names.
     first_s: First event times, int64[n]. last_s: Last event times, int64[n, outcomes]. -1 means never.

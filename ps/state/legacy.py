@@ -1,6 +1,6 @@
 """Read state tables and quantiles in the format of releases up to 499ec90.
 
-Those releases stored no event sort keys (ps.event_order), described counters in a sentence, and kept no sketch
+Those releases stored no event sort keys (ps.event_order), described statistics in a sentence, and kept no sketch
 behind their quantiles.
 """
 
@@ -21,7 +21,7 @@ _ORDER_PER_ROW = ("@statistics", "@vectors")
 
 
 def counter_settings(stored: str) -> dict[str, Any] | None:
-    """Parse counter settings from an older release's text format. Return None for any other string."""
+    """Parse statistics settings from an older release's text format. Return None for any other string."""
     if (found := _COUNTERS.match(stored)) is None:
         return None
     windows_s, numbers = json.loads(f"[{found[2]}]"), json.loads(found[3] or "[]")

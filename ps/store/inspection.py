@@ -166,7 +166,7 @@ def embedding_tables(manifest: Manifest) -> list[str]:
 
 
 def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
-    """Return the merge rule of each table of counters in a checkpoint."""
+    """Return the merge rule of each table of statistics in a checkpoint."""
     tables = manifest.description.tables.items()
     return {
         name: rule for name, one in tables if (rule := WindowedCounters.from_stored(one.optimizer))
@@ -181,7 +181,7 @@ def readable_state(manifest: Manifest) -> list[str]:
 def _with_state(
     manifest: Manifest, rows: list[InspectedRow], tables: Mapping[str, TableDelta]
 ) -> list[InspectedRow]:
-    """Add each feature ID's original string and counters, read from `tables`, to the inspected rows."""
+    """Add each feature ID's original string and statistics, read from `tables`, to the inspected rows."""
     names = stored_names(np.array([row.fid for row in rows], dtype=np.uint64), tables)
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
     now_s, features = manifest.event_ts_us // _MICROSECONDS, manifest.description.features

@@ -69,7 +69,7 @@ class Query:
 class QueryRules:
     """The allowed fields and size limits of a prediction request.
 
-    also: Extra columns to accept and log with impressions, namely count features and other models' inputs.
+    also: Extra columns to accept and log with impressions, namely statistics and other models' inputs.
     histories: The names of the history features, for which a context may bring items.
     """
 

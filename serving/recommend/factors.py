@@ -3,7 +3,7 @@
 The bias is the item's contribution to the logit for an unknown user. The item embedding is the sum of the
 embeddings of the item and its attributes. The user vector is the change that the context causes in the
 logit's gradient with respect to that embedding. The approximation is exact for logistic regression and FMs
-without context-item crosses or count features, and is first-order for deep models.
+without context-item crosses or statistics, and is first-order for deep models.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _values(column: FidColumn) -> F64:
 
 
 def items_batch(predictor: Predictor, fids: U64, dense: F32) -> Batch:
-    """Return one example per item, without context but with the item's attributes and count features.
+    """Return one example per item, without context but with the item's attributes and statistics.
 
     dense: One example's numeric inputs, with NaN for the attributes.
     """

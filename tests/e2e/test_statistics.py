@@ -81,7 +81,7 @@ def test_statistics_tell_what_ids_do_not(tmp_path: Path, statistics: str) -> Non
     without = trained(tmp_path, NEWS.replace("statistics: auto\n", ""))
     assert with_them["examples"] == without["examples"] == PAGES * SHOWN
     assert with_them["gauc"] > without["gauc"] + 0.1
-    # Articles are what is shown, and a counter knows which of them are read.
+    # Articles are what is shown, and their statistics count which of them are read.
     assert without["gauc"] < without["gauc_by_recent_clicks"]
     assert without["verdict_good"] is False
 

@@ -383,7 +383,7 @@ def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> Cou
 
 
 def _read_before_counted(seen: CountedExamples) -> CountedExamples:
-    """Duplicate each example, so that interleaved slates see count features as of the slate's start.
+    """Duplicate each example, so that interleaved slates see statistics as of the slate's start.
 
     One copy reads the counts where its slate begins, and the other updates them in stream order.
     """
@@ -409,7 +409,7 @@ def _read_before_counted(seen: CountedExamples) -> CountedExamples:
 def _with_counters(
     seen: CountedExamples | None, good: MicroBatch, counters: MicroBatch, examples: ExampleSpec
 ) -> CountedExamples | None:
-    """Return the examples that update count features, or None if there are none.
+    """Return the examples that update statistics, or None if there are none.
 
     These are the valid count-only records in `counters`, plus the training examples not yet counted.
     """

@@ -133,7 +133,7 @@ def export_parquet(
 
 
 class _StatisticsFile:
-    """A writer of count features to statistics.parquet: one row per ID, one column per outcome and window."""
+    """A writer of statistics to statistics.parquet: one row per ID, one column per outcome and window."""
 
     def __init__(self, manifest: Manifest, destination: Location, stack: ExitStack) -> None:
         self._manifest = manifest

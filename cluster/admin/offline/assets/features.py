@@ -1,7 +1,7 @@
 """Convert raw feature values to the inputs of an exported ONNX model. inputs.json describes the features.
 
 Examples hold JSON values. They must also include the values that a Trilith server would add: computed
-columns, text embeddings, event_ts_us for time features, and count features, histories and attributes (named
+columns, text embeddings, event_ts_us for time features, and statistics, histories and attributes (named
 as in logged impressions).
 
 Each value is interpreted as in Trilith, or raises ValueError. Some formats that Trilith accepts, such as "$5"
