@@ -9,31 +9,32 @@ import socket
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.other_tree import DATA_VARIABLE, ChildError, Tree, data_folder, read_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
 
     from benchmarks.other_tree import Child
 
-# What a run ended in, by name: its digest, and what is compared beside it.
+# The results of a run by name: its digest, its metrics and its stream offsets.
 End = dict[str, Any]
 
-# Of an example. Enough for several windows of metrics, and for ids that come back.
+# Each example job trains on this many records, enough for several metrics windows and for repeated IDs.
 EXAMPLE_POSITIONS = 5_000
-# A job that is rolled back: how far the run before it came, and what is left out from then on.
+# The rollback returns to this offset, and then skips this range.
 GOOD_POSITIONS, LEFT_OUT = 4_000, "synthetic-0:6000-9000"
-# The same of a job that stops on its way and goes on: between two batches, or they would be others.
+# A resumed job first stops at this offset. It must be a batch boundary, or the later batches would differ.
 STOP_POSITIONS = 24_000
-# A job is changed once it has learned from so many examples; its stream has several times as many.
+# ps-admin changes a job after this many examples, which is early in its stream.
 CHANGE_FROM = 12_000
 START_S = 300.0
 _POLL_S = 0.05
-# Of what `trilith train --json` writes, all that does not depend on the time it took.
+# The results of `trilith train --json` that do not depend on timing.
 COMPARED = (
     *("digest", "examples", "auc", "log_loss", "normalized_entropy", "calibration", "click_rate"),
     *("event_ts_us", "quarantined_by_reason", "windows", "groups"),
@@ -41,17 +42,15 @@ COMPARED = (
 
 JOB = """\
 job: made-up
-source: {{format: synthetic, records: {records}, users: 500, items: 200, user_life: 20s}}
+source: {{format: synthetic, records: {records}, users: 500, items: 200, user_life: 20s{source}}}
 features:
   - {{name: user, kind: categorical, column: user_id{user}}}
   - {{name: item, kind: categorical, column: item_id}}
   - {{name: tags, kind: multi_valued, column: item_tags, pooling: mean}}
   - {{name: position, kind: categorical}}
 {numbers}model: {model}
-tables:
-  default:
-    optimizer: {{kind: adagrad, learning_rate: 0.05}}
-train: {{{train}, metrics: {{window: 5s, group_by: [device]}}}}
+{sections}
+train: {{{train}, metrics: {{window: 5s, group_by: [device]{metrics}}}}}
 """
 NUMBERS = "  - {name: age, kind: numeric, column: user_age, mean: 38, scale: 12}\n"
 STORE = """\
@@ -61,31 +60,46 @@ admin: {{listen: "127.0.0.1:{port}"}}
 """
 FM, LOGISTIC = "{kind: fm, dim: 4}", "{kind: logistic}"
 DEEPFM = "{kind: deepfm, dim: 8, hidden: [32, 16]}"
+DCN = "{kind: dcn, dim: 4, hidden: [8]}"
+ADAGRAD = "tables: {default: {optimizer: {kind: adagrad, learning_rate: 0.05}}}\n"
+STATISTICS = "statistics: auto\n"
+CALIBRATION = "calibration: {by: position, values: [1, 2]}\n"
+DELAY = "label: {column: click, delay: 2s}\n"
+SAMPLED = "negatives: {keep: 0.7}\n"
+WEIGHTED = "weight: {column: user_segment}\n"
+REGRESSION = "label: {column: user_segment, loss: squared}\n"
+LABELS = "labels: [{column: click}, {column: user_segment, loss: poisson}]\n"
 
 
 @dataclass(frozen=True)
 class Synthetic:
-    """A job that needs no data. user: more keys of the feature whose ids come and go."""
+    """A job on synthetic data. `user` adds keys to the user feature, and `sections` adds keys to the job."""
 
     model: str = FM
     train: str = "batch_size: 256"
     user: str = ""
     records: int = 20_000
+    sections: str = ADAGRAD
+    has_slates: bool = False
 
     def text(self) -> str:
-        """The job file; Tree.write_job() spells its keys."""
+        """Return the job file, for Tree.write_job()."""
         return JOB.format(
             records=self.records,
             user=f", {self.user}" if self.user else "",
             numbers="" if self.model == LOGISTIC else NUMBERS,
             model=self.model,
             train=self.train,
+            sections=self.sections,
+            # At this rate, four consecutive records share a timestamp.
+            source=", records_per_s: 4000000" if self.has_slates else "",
+            metrics=", impression: event_ts_us" if self.has_slates else "",
         )
 
 
-# Its small batches take several seconds: long enough for an operator to come in the middle.
+# Small batches make this job run for several seconds, so that ps-admin can interrupt it.
 SLOW = Synthetic(DEEPFM, "batch_size: 16, shards: 2", "ttl: 20s, admission: {after: 2}", 80_000)
-# Without admission: resharding merges the counts of filters, a little to the high side.
+# The resharded job has no admission filter, because merged filters overestimate counts.
 SLOW_UNFILTERED = replace(SLOW, user="ttl: 20s")
 SYNTHETIC = {
     "ttl": Synthetic(user="ttl: 2s"),
@@ -99,11 +113,47 @@ SYNTHETIC = {
 }
 
 
+def _short(
+    name: str,
+    model: str,
+    sections: str,
+    *,
+    has_slates: bool = False,
+    grains: tuple[str, ...] = ("example", "batch"),
+) -> dict[str, Synthetic]:
+    """Return a job for each grain. The jobs are just long enough for a stacked regression to use stumps."""
+    job = Synthetic(model, records=4_000, sections=sections, has_slates=has_slates)
+    return {f"{name}-{one}": replace(job, train=f"batch_size: 256, grain: {one}") for one in grains}
+
+
+# These jobs cover the stages before and after the model, with the default optimizers.
+STAGED = {
+    **_short("stacked-fm", FM, STATISTICS),
+    **_short("stacked-deepfm", DEEPFM, STATISTICS),
+    **_short("stacked-dcn", DCN, STATISTICS, grains=("batch",)),
+    **_short("slates", DEEPFM, STATISTICS, has_slates=True),
+    **_short("calibrated", LOGISTIC, CALIBRATION),
+    **_short("weighted", FM, STATISTICS + CALIBRATION + WEIGHTED),
+    **_short("delayed-fm", FM, STATISTICS + DELAY),
+    **_short("delayed-deepfm", DEEPFM, STATISTICS + CALIBRATION + SAMPLED + DELAY),
+    **_short("regression", DEEPFM, REGRESSION),
+    **_short("labels", DEEPFM, LABELS, grains=("batch",)),
+    **_short("labels-statistics", DEEPFM, LABELS + STATISTICS, grains=("batch",)),
+}
+# Each of these jobs trains on top of a DeepFM that has the same sections.
+OVER_BASE = {
+    **_short("base", FM, SAMPLED),
+    **_short("base-statistics", FM, STATISTICS),
+}
+
+
 @dataclass(frozen=True)
 class Case:
-    """A job to run with each tree. end: runs it with a tree, in an empty folder, and says its end.
+    """A job to run with each tree.
 
-    as_in: the case that must end alike in the same tree, in all of COMPARED. skipped: why it cannot run.
+    end: Runs the job with a tree in an empty folder, and returns its results.
+    as_in: Another case that must give the same results in the same tree.
+    skipped: The reason why the job cannot run, if any.
     """
 
     name: str
@@ -113,7 +163,7 @@ class Case:
 
 
 def cases(before: Tree) -> list[Case]:
-    """All there are. before: whose examples are run, and who begins a store that the other resumes."""
+    """Return all cases. The tree `before` provides the example jobs and the stores that both trees read."""
     # A closed loop has no end, and trains on what its clients send.
     files = sorted(
         file
@@ -125,7 +175,11 @@ def cases(before: Tree) -> list[Case]:
             Case(f"examples/{file.name}", partial(_example, file=file), None, _lacks(file))
             for file in files
         ),
-        *(Case(name, partial(_synthetic, job=job)) for name, job in SYNTHETIC.items()),
+        *(Case(name, partial(_synthetic, job=job)) for name, job in (SYNTHETIC | STAGED).items()),
+        *(
+            Case(name, partial(_over_base, job=job, first=before))
+            for name, job in OVER_BASE.items()
+        ),
         Case("resumed", _resumed, "undisturbed"),
         Case("resumed-from-before", partial(_resumed, first=before), "undisturbed"),
         Case("reshard", _reshard, "undisturbed-3-shards"),
@@ -136,7 +190,7 @@ def cases(before: Tree) -> list[Case]:
 
 
 class StoredJob:
-    """A made-up job with a store in a folder, which a tree trains and its ps-admin changes meanwhile."""
+    """A synthetic job with a checkpoint store. ps-admin can change the job while it trains."""
 
     def __init__(self, tree: Tree, folder: Path, job: Synthetic) -> None:
         self.store = str(folder / "store")
@@ -148,12 +202,12 @@ class StoredJob:
         self._file = tree.write_job(folder / "stored.yaml", text)
 
     def train(self, *options: str) -> End:
-        """Train undisturbed, from where the store stands."""
+        """Train without interruption, starting at the last checkpoint."""
         return self._ended(self._tree.train(self._file, "--digest", *options)[1])
 
     @contextmanager
     def paused_at(self, examples: int) -> Iterator[Running]:
-        """Train as a process, paused once it has learned from so many examples. Raises ChildError."""
+        """Start training, and pause it after at least this many examples. Raises ChildError."""
         out = self._file.with_suffix(".running.json")
         command = self._tree.train_arguments(self._file, out, "--digest")
         with self._tree.start(command, self._file.with_suffix(".log")) as child:
@@ -170,7 +224,7 @@ class StoredJob:
             job.end = self._ended(read_metrics(out))
 
     def _wait_for_answers(self, job: Running) -> None:
-        """Until ps-admin is answered: the port is held for a while before that."""
+        """Wait until the admin service responds, which is some time after its port opens."""
         deadline_s = time.monotonic() + START_S
         while True:
             try:
@@ -187,7 +241,7 @@ class StoredJob:
 
 
 class Running:
-    """A job that runs. end: what it ended in, once it has."""
+    """A running job. `end` holds its results once it has finished."""
 
     def __init__(self, tree: Tree, address: str, child: Child) -> None:
         self.end: End = {}
@@ -195,23 +249,23 @@ class Running:
 
     @property
     def runs(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the job is still running."""
         return self._child.runs
 
     def ask(self, *arguments: str) -> dict[str, Any]:
-        """What ps-admin answers. Raises ChildError, and where the job has ended already."""
+        """Run ps-admin and return its output. Raises ChildError if it fails or the job has ended."""
         if not self._child.runs:
             raise ChildError(f"the job ended before it could be changed\n{self._child.said()}")
         return self._tree.ps_admin(self._address, *arguments)
 
 
 def ended(metrics: Mapping[str, Any]) -> End:
-    """What is compared of the figures of a run."""
+    """Select the metrics that are compared."""
     return {name: metrics[name] for name in COMPARED}
 
 
 def _lacks(example: Path) -> str:
-    """Why an example cannot run here; empty if it can."""
+    """Return the reason why an example cannot run here, or an empty string."""
     text = example.read_text(encoding="utf-8")
     needs = re.search(rf"\$\{{{DATA_VARIABLE}\b[^}}]*\}}/(\S+)", text)
     if needs is None or (data_folder() / needs[1]).exists():
@@ -220,12 +274,11 @@ def _lacks(example: Path) -> str:
 
 
 def _example(tree: Tree, folder: Path, *, file: Path) -> End:
-    """A job file as it is, except for its length and the place of its store."""
+    """Run the start of an example job, with a temporary store."""
     text = file.read_text(encoding="utf-8")
     job = tree.write_job(folder / file.name, text)
-    for module in file.parent.glob(
-        "*.py"
-    ):  # an example may import a model from beside its job file
+    # An example may import a model from its own directory.
+    for module in file.parent.glob("*.py"):
         shutil.copy(module, folder)
     shutil.copytree(file.parent / "data", folder / "data")
     options = ["--digest", "--max-examples", str(EXAMPLE_POSITIONS)]
@@ -235,25 +288,41 @@ def _example(tree: Tree, folder: Path, *, file: Path) -> End:
 
 
 def _synthetic(tree: Tree, folder: Path, *, job: Synthetic) -> End:
-    """A made-up job from its beginning to its end, without a store."""
+    """Run a whole synthetic job without a store."""
     return ended(tree.train(tree.write_job(folder / "job.yaml", job.text()), "--digest")[1])
 
 
+def _over_base(tree: Tree, folder: Path, *, job: Synthetic, first: Tree) -> End:
+    """Run a job on top of a base model that the tree `first` has trained."""
+    base = f'base: {{job: "{_base_folder(first, job.sections).name}/stored.yaml"}}\n'
+    return _synthetic(tree, folder, job=replace(job, sections=job.sections + base))
+
+
+@cache
+def _base_folder(tree: Tree, sections: str) -> TemporaryDirectory[str]:
+    """Train a base model once for both trees, because digests include the time of its snapshot."""
+    folder = TemporaryDirectory(prefix="trilith-base-")
+    stored = StoredJob(tree, Path(folder.name), Synthetic(DEEPFM, records=3_000, sections=sections))
+    stored.train()
+    tree.ps_admin(stored.store, "snapshot", "create")
+    return folder
+
+
 def _resumed(tree: Tree, folder: Path, *, first: Tree | None = None) -> End:
-    """A run that stops on its way, and another that goes on from its store. first: who begins."""
+    """Stop a job in mid-stream and resume it. The tree `first`, if given, runs the first part."""
     StoredJob(first or tree, folder, SLOW).train("--max-examples", str(STOP_POSITIONS))
     return StoredJob(tree, folder, SLOW).train()
 
 
 def _reshard(tree: Tree, folder: Path) -> End:
-    """From two shards to three in mid-stream."""
+    """Reshard from two shards to three in mid-stream."""
     with StoredJob(tree, folder, SLOW_UNFILTERED).paused_at(CHANGE_FROM) as job:
         report = job.ask("reshard", "--shards", "3", "--yes")
     return job.end | {"shards": report["shards_after"]}
 
 
 def _failover(tree: Tree, folder: Path, *, source: str) -> End:
-    """A shard replaced in mid-stream, by its standby or from the store."""
+    """Replace a shard in mid-stream, from its standby or from the store."""
     train = f"{SLOW.train}, standbys: {int(source == 'standby')}"
     with StoredJob(tree, folder, replace(SLOW, train=train)).paused_at(CHANGE_FROM) as job:
         report = job.ask("failover", "1")
@@ -261,7 +330,7 @@ def _failover(tree: Tree, folder: Path, *, source: str) -> End:
 
 
 def _rollback(tree: Tree, folder: Path) -> End:
-    """Back in mid-stream to where an earlier run ended, and on without a part of what came then."""
+    """Roll back in mid-stream to the end of an earlier run, and skip a range of the later records."""
     stored = StoredJob(tree, folder, SLOW)
     stored.train("--max-examples", str(GOOD_POSITIONS))
     good = str(tree.checkpoints(stored.store)[-1]["epoch"])
