@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 # The number of records per partition that are checked before training.
 _MOST_RECORDS = 10_000
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
-# These are ordinary categories as well, so they are reported only if they stand out among many IDs.
+# Placeholders that can also be ordinary categories. They are reported only if unusually frequent.
 _SUSPECTS = re.compile(
     r"[(<\[]?(?:anon(?:ymous)?|guest|unknown|unset|not[ _]set|missing|empty|default|nil|na|false|true|-1|0+|-+|\?+)[)>\]]?"
 )
@@ -39,15 +39,16 @@ _SUSPECTS = re.compile(
 _TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
 # Integers as a spreadsheet or pandas formats them: 1.23457E+11, 1.5e+18 and 1,234.
 _FORMATTED = re.compile(r"-?\d(?:\.\d+)?(?:E\+\d+|e\+1[6-9])|-?[1-9]\d{0,2}(?:,\d{3})+")
-# Matches every ID that may be worth a note, apart from the most frequent one.
+# Matches every ID whose spelling may need a warning. Frequency is checked separately.
 _ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
-# One ID stands out if there are this many others, it has this share of all values, and this multiple of the next one's count.
+# Thresholds for an unusually frequent ID: the number of other IDs, its share of all values, and the
+# ratio of its count to the second largest count.
 _LEAST_IDS, _LEAST_SHARE, _LEAST_MULTIPLE = 20, 0.05, 5
 # Control and format characters, and separators.
 _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zs", "Zl", "Zp"})
 # Fillers and joiners that Unicode counts as letters, marks or symbols.
 _BLANK_GLYPHS = "\u034f\u115f\u1160\u2800\u3164\uffa0"
-# Emoji, Persian and Indic scripts need these after their own characters.
+# Zero-width joiners and non-joiners are valid within emoji, Persian and Indic text.
 _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
 _HOW = "a `computed` column can normalize them"
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 def check(poll: DataPreview) -> Iterator[str]:
     """Yield a warning for each feature that reads a label, directly or through a computed column."""
     if isinstance(poll.examples.label, EventWeights):
-        return  # a recommender has no label, and reads the user and the item in its place
+        return  # a recommender has no label that could leak
     spec, reported = poll.examples, _label_columns(poll.examples)
     computed = {one.name: tuple(one.of) for one in spec.features.computed}
     for feature in spec.features.features:
@@ -41,7 +41,7 @@ def check(poll: DataPreview) -> Iterator[str]:
 
 
 def check_delays(poll: DataPreview) -> Iterator[str]:
-    """Yield a warning if one class waits much longer for its labels, so that a replay ends with it alone."""
+    """Yield a warning if one class's labels arrive much later, so that a replay ends with only that class."""
     delay, time = delay_of(poll.job, ErrorLocations(poll.job.document)), poll.examples.event_time
     if not (delay and delay.known_at and isinstance(time, EventTimeSpec)) or poll.examples.explode:
         return

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def check(poll: DataPreview) -> Iterator[str]:
-    """Yield a warning if two partitions have events of the same user in the period that both begin with."""
+    """Yield a warning if two partitions have events of the same user in the period that both previews cover."""
     model = poll.job.settings.model
     if not isinstance(model, RecommenderModel) or poll.workers < 2:
         return

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.job.data_notes.preview import DataPreview
 
-# Fewer distinct values may be those of a device or a country, which neighbors share by chance.
+# A column with fewer distinct values may be a device or country, which adjacent records share by chance.
 _LEAST_IDS = 30
 
 

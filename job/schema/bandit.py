@@ -41,7 +41,7 @@ _UNSUPPORTED: dict[KeyPath, str] = {
 
 
 class _Added(FidFeatureSection):
-    """A cross, or with only one member, a head."""
+    """A feature that the bandit adds: a cross of two features, or the head of one feature."""
 
     is_added = True
 
@@ -74,7 +74,7 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
         "model": model,
         "features": (*settings.features, *added),
         "tables": {HEADS: TableSection(), **settings.tables} if added else settings.tables,
-        # The rows already hold the uncertainty, so replicas need no estimates beside them.
+        # A bandit's weights include their uncertainty, so replicas need no separate estimate.
         "serve": replace(
             settings.serve,
             uncertainty=False,
@@ -110,7 +110,7 @@ def _added(features: Sequence[FeatureSection], roles: Mapping[str, Role]) -> Ite
     for own in (one for one in ids if roles[one.name] in ("item", "attribute")):
         yield _combined(f"{own.name} head", Head.kind, HEADS, own)
         for other in (one for one in ids if roles[one.name] == "context"):
-            # Two lists meet only in the heads.
+            # Two multi-valued features are not crossed. They interact only through the heads.
             are_lists = own.kind == other.kind == "multi_valued"
             if not are_lists and {own.name, other.name} not in given:
                 yield _combined(f"{other.name} x {own.name}", Cross.kind, own.table, other, own)

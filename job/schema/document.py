@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-# Far above what a job of 10,000 features needs.
+# This limit is far above the size of a job file with 10,000 features.
 _LONGEST_FILE = 2 << 20
 _DEEPEST = 32
 # Limit after expanding aliases and variables, counting all characters plus _VALUE_SIZE per value.
@@ -262,7 +262,7 @@ def variables_of(text: str) -> list[str]:
 
 
 def without_variables(text: str) -> str:
-    """Return a text that expands to `text`, because each ${NAME} in it gets its $ from a default value."""
+    """Escape each ${NAME} in a string, so that variable expansion returns the original string."""
     return text.replace("${", "${LITERAL_DOLLAR:-$}{")
 
 

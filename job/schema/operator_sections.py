@@ -20,7 +20,7 @@ from trilith.base.section import (
 class AdminSection:
     """The admin service, which `ps-admin` calls. A non-loopback address requires `tokens` and `tls`."""
 
-    # Parsed from `listen` by job. Port 0 picks a free port.
+    # The host and port are parsed from `listen`. Port 0 picks a free port.
     host: str = "127.0.0.1"
     port: int = 0
     listen: Address = key(

@@ -1,4 +1,4 @@
-"""trilith warm-up: a folder of kernels is made of a job's file alone, and whoever has it compiles nothing."""
+"""`trilith warm-up` builds a kernel folder from only a job file, and a job with that folder compiles nothing."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ SHOP = {
     "store": {"url": "store"},
 }
 ITEMS = [described(item) for item in range(4)]
-# Not forked as other commands are: a process reads TRILITH_KERNELS as it imports its kernels.
+# Start a new interpreter instead of forking, because TRILITH_KERNELS is read when kernels are imported.
 TRILITH = [sys.executable, "-m", "trilith"]
 
 
@@ -61,7 +61,7 @@ def warm_up(*arguments: object) -> dict:
 
 @contextmanager
 def served(job: Path, said: Path, **environment: str):
-    """Its HTTP and its gRPC, once it is ready; it has to end in order."""
+    """Start a server, yield its HTTP and gRPC clients once it is ready, and check that it exits cleanly."""
     command = [*TRILITH, "serve", job, "--plain"]
     with (
         said.open("w") as log,
@@ -82,7 +82,7 @@ def served(job: Path, said: Path, **environment: str):
 
 
 def show_and_click(web: Web, client: Client) -> list[str]:
-    """What is recommended: nothing before it was shown, joined, learned and synced."""
+    """Send a request and a click, and return recommendations. They are empty until training has synced."""
     response = web.ask("/v1/predict", {"context": {"user": "u1"}, "candidates": ITEMS}).body
     click = {"request_id": response["request_id"], "item": "i1", "action": "click"}
     assert web.ask("/v1/feedback", click).status == 200
@@ -95,29 +95,31 @@ def show_and_click(web: Web, client: Client) -> list[str]:
     ("kind", "is_image"),
     [("fm", False), *more([("logistic", False), ("dcn", False), ("deepfm", True)])],
 )
-def test_a_job_with_its_folder_compiles_nothing(tmp_path: Path, kind: str, is_image: bool) -> None:
-    """is_image: all kernels, for other processors as well, which takes minutes; --native has those of the usual cache."""
+def test_a_job_with_precompiled_kernels_compiles_nothing(
+    tmp_path: Path, kind: str, is_image: bool
+) -> None:
+    """With `is_image`, compile all kernels for other CPUs too, which takes minutes. --native reuses the cache."""
     job = write_job(tmp_path, **SHOP, model={"kind": kind})
     made = warm_up(*([] if is_image else [job, "--native"]), "--out", tmp_path / "made")
     assert made["kernels"] == made["added"] > 90
     assert (made["target"] in ("x86-64-v3", "generic")) == is_image
     assert {one.name for one in tmp_path.iterdir()} == {"job.yaml", "made"}
-    # Other times of files, and another place.
+    # The folder must work at another path, and with other modification times.
     folder = shutil.copytree(tmp_path / "made", tmp_path / "kernels", copy_function=shutil.copyfile)
     shutil.rmtree(tmp_path / "made")
     files = sorted(folder.iterdir())
     said, cache = tmp_path / "said", tmp_path / "cache"
     environment = {"TRILITH_KERNELS": str(folder), "NUMBA_CACHE_DIR": str(cache)}
-    if is_image:  # and another installation
+    if is_image:  # it must also work with another installation of Trilith
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / "trilith", tmp_path / "lib" / "trilith", ignore=ignored)
         environment["PYTHONPATH"] = str(tmp_path / "lib")
-    for _ in range(2 if is_image else 1):  # the second goes on from the store
+    for _ in range(2 if is_image else 1):  # the second run resumes from the store
         with served(job, said, **environment) as (web, client):
             until(lambda: show_and_click(web, client), "items are recommended")
         assert "TRILITH_KERNELS" not in said.read_text()
     assert CheckpointCatalog(open_location(str(tmp_path / "store"))).newest_intact().holds_model
-    # Whatever numba compiled would be there.
+    # If numba had compiled a kernel, it would have created the cache folder.
     assert not cache.exists()
     assert sorted(folder.iterdir()) == files
 
@@ -152,18 +154,18 @@ def test_a_plan_needs_no_data_store_broker_or_secret(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [job]
 
 
-def test_a_job_over_a_base_gets_all_kernels(tmp_path: Path) -> None:
+def test_a_job_with_a_base_model_gets_all_kernels(tmp_path: Path) -> None:
     assert standalone_plan_of(write_job(tmp_path, base={"job": "not-there.yaml"})) is None
 
 
-def test_a_variable_that_says_what_is_learned_is_asked_for(tmp_path: Path) -> None:
+def test_a_variable_that_affects_the_model_must_be_set(tmp_path: Path) -> None:
     features = [{"name": "user", "kind": "${NO_KIND}"}]
     with pytest.raises(JobFileError, match="environment variable is not set; set the variable"):
         standalone_plan_of(write_job(tmp_path, features=features))
 
 
 @pytest.mark.system
-def test_a_bad_job_and_a_folder_that_cannot_be_made_end_with_their_codes(start, tmp_path) -> None:
+def test_exit_codes_for_an_invalid_job_and_an_unwritable_folder(start, tmp_path) -> None:
     job = write_job(tmp_path, model={"kind": "forest"})
     code, out, _ = start("warm-up", job, "--json").end()
     assert (code, json.loads(out)["error"]) == (2, "JobFileError")

@@ -1,4 +1,4 @@
-"""What train and validate say of a job's data before anything is learned from it."""
+"""The warnings that `train` and `validate` print about a job's data before training."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ HOUR_S = 3_600
 def outputs(
     folder: Path, lines: list[str], event_time: dict[str, Any] | None = None, **source: Any
 ) -> list[str]:
-    """What train and validate print of a log with the columns ts, user and click."""
+    """Return the output of `train` and `validate` for a log with the columns ts, user and click."""
     (folder / "log.csv").write_text("\n".join(["ts,user,click", *lines]) + "\n")
     job = write_job(
         folder,
@@ -44,13 +44,13 @@ def outputs(
 
 
 def records(n: int, time: str = "%Y-%m-%d %H:%M") -> list[str]:
-    """A record an hour."""
+    """Return records that are one hour apart."""
     begin = datetime(2024, 1, 28, tzinfo=UTC).timestamp()
     moments = (datetime.fromtimestamp(begin + i * HOUR_S, UTC) for i in range(n))
     return [f"{when.strftime(time)},u{i % 7},{int(i % 3 == 0)}" for i, when in enumerate(moments)]
 
 
-def test_a_log_with_its_newest_record_first_is_told_with_the_setting_that_sorts_it(
+def test_a_reversed_log_is_reported_with_the_setting_that_sorts_it(
     tmp_path: Path,
 ) -> None:
     note = "has its newest record first: set source.order_by: ts"
@@ -60,7 +60,7 @@ def test_a_log_with_its_newest_record_first_is_told_with_the_setting_that_sorts_
 
 
 def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
-    """Times of mails sort otherwise as text: the first letters are those of the day of the week."""
+    """Email timestamps start with the weekday, so sorting them as strings gives the wrong order."""
     in_order = records(200, "%a, %d %b %Y %H:%M:%S GMT")
     quoted = [f'"{line[:29]}"{line[29:]}' for line in in_order]
     (tmp_path / "log.csv").write_text("\n".join(["ts,user,click", *quoted]) + "\n")
@@ -75,7 +75,7 @@ def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
     assert digests[0] == digests[1]
 
 
-def test_ids_that_only_look_the_same_are_told(tmp_path: Path) -> None:
+def test_look_alike_ids_are_reported(tmp_path: Path) -> None:
     lines = records(9)
     lines[1:3] = [lines[1].replace(",u", ", u"), lines[2].replace(",u", ",e\u0301")]
     for output in outputs(tmp_path, lines):
@@ -148,7 +148,7 @@ def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, u
     assert not id_notes(tmp_path, users, missing=[str(user)])
 
 
-def test_validate_reports_an_id_once_wherever_its_samples_have_it(tmp_path: Path) -> None:
+def test_validate_reports_an_id_once_across_all_samples(tmp_path: Path) -> None:
     lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
     lines[-1] = lines[-1].replace(",u", ",\u200bu")
     validated, trained = outputs(tmp_path, lines, order_by="ts")
@@ -169,8 +169,8 @@ def test_one_user_with_most_of_the_history_is_reported(tmp_path: Path) -> None:
     assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=features)
 
 
-def test_a_job_learns_from_the_files_of_a_delta_table_that_count(tmp_path: Path) -> None:
-    """What looks at the first records must not list the folder for itself."""
+def test_a_job_trains_only_on_the_current_files_of_a_delta_table(tmp_path: Path) -> None:
+    """The data preview must read the table's log instead of listing its folder."""
     write_deltalake = pytest.importorskip(
         "deltalake", reason="needs the 'delta' extra"
     ).write_deltalake

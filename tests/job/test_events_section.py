@@ -52,7 +52,7 @@ def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
         ({"sync_every": 0}, r"events\.sync_every: the interval must be above 0"),
     ],
 )
-def test_what_cannot_work_is_rejected_at_its_key(
+def test_an_invalid_setting_is_rejected_at_its_key(
     tmp_path: Path, section: dict[str, object], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):
@@ -60,7 +60,7 @@ def test_what_cannot_work_is_rejected_at_its_key(
 
 
 @pytest.mark.system
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_certificate_or_token_file_is_reported(tmp_path: Path) -> None:
     plan = planned(tmp_path, {"tls": {"cert": "a.crt", "key": "a.key"}})
     assert plan is not None
     with pytest.raises(EventsStartError, match=r"cannot read \S*a\.crt"):

@@ -1,4 +1,4 @@
-"""A job file that changed since its store was written: taken up by name, or refused by name."""
+"""A changed job file either resumes its store, or is rejected with the name of the incompatible setting."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def plan_of(store: Path, features: list[dict[str, Any]], **changes: Any) -> Plan
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the unchanged job has learned."""
+    """Return a store that the unchanged job has trained."""
     folder = tmp_path_factory.mktemp("changed") / "store"
     run_on(plan_of(folder, FEATURES))
     return folder
 
 
 def run_on(plan: Plan, reset: tuple[str, ...] = ()) -> list[str]:
-    """Learn to the end; what was said."""
+    """Train to the end of the stream, and return the logged messages."""
     said: list[str] = []
     with LocalRun(
         plan,
@@ -67,7 +67,7 @@ def run_on(plan: Plan, reset: tuple[str, ...] = ()) -> list[str]:
 
 
 def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
-    """The features, with other settings for one; None takes a setting away."""
+    """Return the features with one feature's settings changed. None removes a setting."""
     changed = []
     for feature in FEATURES:
         merged = {**feature, **changes} if feature["name"] == name else feature
@@ -92,7 +92,7 @@ def with_changes(name: str, **changes: Any) -> list[dict[str, Any]]:
         ("both", {"of": ["user", "item"]}, "of is user, item in the job, user, price in"),
     ],
 )
-def test_another_meaning_is_rejected_by_name_unless_it_begins_afresh(
+def test_a_redefined_feature_is_rejected_unless_it_is_reset(
     store: Path, name: str, changes: dict[str, Any], reported: str
 ) -> None:
     plan = plan_of(store, with_changes(name, **changes))
@@ -100,14 +100,14 @@ def test_another_meaning_is_rejected_by_name_unless_it_begins_afresh(
         check_plan(plan, ResumeSpec())
     assert f"feature {name}: " in rejected.value.differences[0]
     assert reported in rejected.value.differences[0]
-    # A cross changes with its members; nothing else does.
+    # The only other features affected are the crosses of the changed feature.
     others = rejected.value.differences[1:]
     is_member = name in BOTH["of"]
     assert [line.partition(" is a cross of")[0] for line in others] == ["feature both:"] * is_member
     assert check_plan(plan, ResumeSpec(reset=(name, "both"))).plan is not plan
 
 
-def test_a_feature_of_another_table_is_rejected(store: Path) -> None:
+def test_moving_a_feature_to_another_table_is_rejected(store: Path) -> None:
     plan = plan_of(store, with_changes("item", table="items"), tables={"items": {}})
     with pytest.raises(IncompatibleModelError, match="feature item: table is items in the job"):
         check_plan(plan, ResumeSpec())
@@ -121,13 +121,13 @@ def test_a_feature_of_another_table_is_rejected(store: Path) -> None:
         ("age", {"missing": 20}),
     ],
 )
-def test_what_changes_no_meaning_is_taken_as_it_is(
+def test_a_compatible_change_to_a_feature_is_accepted(
     store: Path, name: str, changes: dict[str, Any]
 ) -> None:
     assert check_plan(plan_of(store, with_changes(name, **changes)), ResumeSpec()).changes == ()
 
 
-def test_order_names_and_slots_follow_the_store(store: Path) -> None:
+def test_reordered_and_renamed_features_keep_their_stored_slots(store: Path) -> None:
     new = {"name": "segment", "kind": "categorical", "column": "user_segment"}
     uid = {**USER, "name": "uid", "slot": 1}
     both = {**BOTH, "of": ["uid", "price"]}
@@ -154,7 +154,7 @@ def test_order_names_and_slots_follow_the_store(store: Path) -> None:
     assert {slot: kept[slot] for slot in (2, 4, 7)} == {2: None, 4: None, 7: 3_600}
 
 
-def test_a_slot_with_rows_of_another_meaning_is_rejected(store: Path) -> None:
+def test_reusing_the_slot_of_another_feature_is_rejected(store: Path) -> None:
     other = {"name": "segment", "kind": "categorical", "column": "user_segment", "slot": 1}
     plan = plan_of(store, [ITEM, other])
     with pytest.raises(
@@ -180,7 +180,7 @@ def test_another_model_is_rejected(store: Path, model: dict[str, Any], reported:
     assert any(line.startswith(reported) for line in rejected.value.differences)
 
 
-def test_crosses_that_feed_the_deep_layers_are_no_raw_inputs(tmp_path: Path) -> None:
+def test_changing_a_dcn_from_stacked_to_parallel_is_rejected(tmp_path: Path) -> None:
     model = {"kind": "dcn", "dim": 4, "hidden": [8], "structure": "stacked"}
     run_on(plan_of(tmp_path, FEATURES, model=model))
     parallel = plan_of(tmp_path, FEATURES, model={**model, "structure": "parallel"})
@@ -190,7 +190,7 @@ def test_crosses_that_feed_the_deep_layers_are_no_raw_inputs(tmp_path: Path) -> 
         check_plan(parallel, ResumeSpec())
 
 
-def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> None:
+def test_a_job_resumes_after_some_features_are_reset(tmp_path: Path) -> None:
     run_on(plan_of(tmp_path, FEATURES))
     changed = with_changes("age", scale=100)
     said = run_on(plan_of(tmp_path, changed), reset=("age", "user"))
@@ -200,7 +200,7 @@ def test_a_reset_feature_begins_afresh_and_all_others_go_on(tmp_path: Path) -> N
         check_plan(plan_of(tmp_path, changed), ResumeSpec(reset=("ages",)))
 
 
-def test_replicas_answer_by_the_features_of_the_store(tmp_path: Path) -> None:
+def test_replicas_predict_with_the_stored_feature_layout(tmp_path: Path) -> None:
     requested: dict[str, FeatureValue] = {
         "user_id": 3,
         "item_id": 5,
@@ -219,8 +219,8 @@ def test_replicas_answer_by_the_features_of_the_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["logistic", "deepfm"])
-def test_a_job_that_gives_its_bias_begins_there_and_goes_on(tmp_path: Path, kind: str) -> None:
-    """By example too, where a kernel adds up the logit."""
+def test_the_initial_bias_applies_only_to_a_new_model(tmp_path: Path, kind: str) -> None:
+    """This also covers per-example training, in which a kernel computes the logit."""
     model = {"kind": kind} if kind == "logistic" else DEEP
     plan = plan_of(tmp_path, [USER], model=model, train={"initial_bias": -3, "batch_size": 64})
     first: list[float] = []

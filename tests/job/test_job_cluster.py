@@ -39,13 +39,13 @@ def problem_of(spread: ProcessCounts | None = None, **changes: Any) -> str:
     return str(caught.value)
 
 
-def test_without_a_cluster_section_train_decides() -> None:
+def test_the_cluster_section_defaults_to_the_train_section() -> None:
     plan = plan_of(ProcessCounts(), store=STORE, train={"shards": 3, "standbys": 1})
     assert plan.cluster == ClusterSection(shards=3, standbys=1)
     assert len(plan.shards) == 3
 
 
-def test_a_cluster_section_in_full() -> None:
+def test_all_keys_of_the_cluster_section_are_read() -> None:
     needs = {"num_cpus": 2, "memory": "1GiB", "custom": {"ssd": 0.5}}
     section = {
         "shards": 2,
@@ -80,7 +80,7 @@ def test_a_cluster_section_in_full() -> None:
     assert (len(plan.shards), len(plan.serve.servers)) == (2, 3)
 
 
-def test_a_spread_replaces_the_numbers_of_the_section() -> None:
+def test_explicit_process_counts_override_the_section() -> None:
     section = {"shards": 2, "standbys": 1, "workers": 4, "replicas": 3}
     plan = plan_of(ProcessCounts(3, 0, 1, 0), store=STORE, cluster=section)
     cluster = plan.cluster
@@ -137,7 +137,7 @@ def test_a_job_that_cannot_run_on_a_cluster_is_rejected(changes: dict[str, Any],
 @pytest.mark.parametrize(
     ("spread", "replicas"), [(None, 6), (ProcessCounts(), 6), (ProcessCounts(replicas=1), 3)]
 )
-def test_there_are_so_many_replicas_of_each_part(
+def test_the_replica_count_applies_to_each_part(
     spread: ProcessCounts | None, replicas: int
 ) -> None:
     section = None if spread is None else {"replicas": 2}
@@ -159,6 +159,6 @@ def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
     assert "2 shard(s), 0 standby(s) each, 3 worker(s), 1 replica(s)" in result.output
 
 
-def test_validate_says_why_a_job_cannot_run_on_a_cluster() -> None:
+def test_validate_reports_why_a_job_cannot_run_on_a_cluster() -> None:
     assert "it needs a store" in cluster_facts(plan_of())
     assert "per-example updates" in cluster_facts(plan_of(train={"grain": "example"}))

@@ -29,7 +29,7 @@ def feature(**settings: Any) -> dict[str, Any]:
     return {"features": [{"name": "user", "kind": "categorical", **settings}]}
 
 
-# Changes to a good job, and what its one line must say.
+# Changes to a valid job, each with the strings that its error message must contain.
 WRONG_KEYS: list[tuple[dict[str, Any], list[str]]] = [
     (feature(name=None), ["name: has no value; it should be text"]),
     ({"sorce": {}}, ["sorce: unknown key, did you mean source?", "allowed: job, source"]),
@@ -269,7 +269,7 @@ def test_a_text_that_is_not_a_job_file_is_rejected(text: str, said: str) -> None
     assert len(str(caught.value).splitlines()) == 1
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(
         JobFileError, match=r"none\.yaml: the job file cannot be read: No such file"
     ):

@@ -1,4 +1,4 @@
-"""The guard section: what columns may hold, and what is refused."""
+"""The guard section: allowed ranges of columns, and invalid settings."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
         (UNTIMED | {"guard": {"window": "1m"}}, "these events have no time: set event_time"),
     ],
 )
-def test_what_cannot_work_is_rejected(changes: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as error:
         resolve(parse_job(job_text(**changes)), source=NoSource())
     assert "secret" not in str(error.value)
 
 
-def test_it_can_be_turned_off_and_needs_event_time() -> None:
+def test_the_guard_can_be_turned_off_and_needs_event_time() -> None:
     def guard(**changes: Any) -> object:
         return resolve(parse_job(job_text(**changes)), source=NoSource()).guard
 

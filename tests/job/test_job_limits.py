@@ -1,4 +1,4 @@
-"""A job file costs little to read, whatever is in it, and no message shows a secret of it."""
+"""Reading any job file takes bounded time and memory, and no message reveals a secret."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _bomb(levels: int) -> str:
 
 
 def _long_texts() -> str:
-    """Few values, and 9 GB of text."""
+    """Return a short YAML document that expands to 9 GB."""
     return f"a: &a {'x' * 1_000_000}\n" + "\n".join(f"b{n}: [{'*a, ' * 999}]" for n in range(9))
 
 
@@ -60,7 +60,7 @@ def test_a_file_that_would_take_all_memory_is_rejected(text: str, said: str) -> 
 
 
 @pytest.mark.parametrize("text", ['job: "\\ud83d"', "job: ${NAME}", 'job: x\n"\\ud83d": 1'])
-def test_half_of_a_surrogate_pair_is_rejected_where_it_stands(text: str) -> None:
+def test_a_lone_surrogate_is_rejected_with_its_location(text: str) -> None:
     assert "contains an unpaired surrogate" in rejection(text, NAME="bytes \udcff")
 
 
@@ -71,7 +71,7 @@ def test_an_endless_file_is_rejected(tmp_path: Path) -> None:
 
 
 def _unbounded(schema: Any, path: str = "") -> Iterator[str]:
-    """The places of a schema that allow numbers without end."""
+    """Find the paths in a schema whose numbers have no upper bound."""
     if isinstance(schema, dict):
         if schema.get("type") in ("integer", "number") and not (
             {"maximum", "exclusiveMaximum"} & schema.keys()
@@ -85,7 +85,7 @@ def _unbounded(schema: Any, path: str = "") -> Iterator[str]:
 
 
 def test_every_number_of_a_job_file_has_an_upper_bound() -> None:
-    # Optimizers check their own, each with a sentence that says the range.
+    # Optimizers validate their own settings, and report the allowed range.
     assert [path for path in _unbounded(job_schema()) if "/optimizer/" not in path] == []
 
 
@@ -110,7 +110,7 @@ def test_every_number_of_a_job_file_has_an_upper_bound() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_a_number_beyond_all_machines_is_rejected(changes: dict[str, Any], said: str) -> None:
+def test_an_impossibly_large_number_is_rejected(changes: dict[str, Any], said: str) -> None:
     message = rejection(job_text(**changes))
     assert message.startswith("bad.yaml:1: ")
     assert said in message
@@ -141,7 +141,7 @@ def test_a_number_beyond_all_machines_is_rejected(changes: dict[str, Any], said:
         "{listen: '${NONE:-hunter2hunter2}'}",
     ],
 )
-def test_no_mistake_about_a_token_shows_it(admin: str) -> None:
+def test_no_error_message_reveals_a_token(admin: str) -> None:
     text = "\n".join(f"{key}: {json.dumps(value)}" for key, value in json.loads(job_text()).items())
     message = rejection(f"{text}\nadmin: {admin}\n", TOKEN=_SECRET)
     assert "bad.yaml:7: " in message
@@ -160,13 +160,13 @@ def test_no_mistake_about_a_token_shows_it(admin: str) -> None:
     ],
     ids=str,
 )
-def test_no_mistake_about_a_store_shows_its_password(store: object) -> None:
+def test_no_error_message_reveals_a_store_password(store: object) -> None:
     message = rejection(job_text(store=store), TOKEN=_SECRET)
     assert "bad.yaml:1: store" in message
     assert "hunter2" not in message
 
 
-def test_the_facts_of_a_store_have_no_password() -> None:
+def test_the_description_of_a_store_omits_its_password() -> None:
     text = job_text(store={"url": "s3://AKIA:${TOKEN}@bucket/x"})
     plan = resolve(parse_job(text, environment={"TOKEN": _SECRET}), source=NoSource())
     assert plan.store is not None

@@ -1,4 +1,4 @@
-"""The negatives section: a share of them is learned from, or they are drawn for a log of clicks."""
+"""The negatives section: downsampling negatives, and drawing them for a log that has only clicks."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def test_metrics_are_those_of_the_whole_stream(tmp_path: Path, correction: str) 
 
 
 @pytest.mark.system
-def test_a_log_of_clicks_is_learned_from_with_drawn_negatives(tmp_path: Path) -> None:
+def test_a_log_of_clicks_trains_with_drawn_negatives(tmp_path: Path) -> None:
     rng = np.random.default_rng(4)
     users = rng.integers(0, 50, CLICKS)
-    items = 10 * (users % 5) + rng.integers(0, 10, CLICKS)  # each user has a taste
+    items = 10 * (users % 5) + rng.integers(0, 10, CLICKS)  # each user prefers ten items
     lines = [f"{u},{i}" for u, i in zip(users, items, strict=True)]
     (tmp_path / "clicks.csv").write_text("\n".join(["user_id,item_id", *lines]) + "\n")
     job = {
@@ -160,6 +160,6 @@ def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, histo
         ),
     ],
 )
-def test_what_cannot_work_is_rejected(changes: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
         resolve(parse_job(job_text(**changes)), source=NoSource())

@@ -1,4 +1,4 @@
-"""Every key of a job file is described, with examples that can be written there."""
+"""Every job file key has a description and valid examples."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def keys_of(section: Any) -> dict[str, FieldInfo]:
             one,
         )
         for one in fields(section)
-        if one.metadata  # the others are not for job files
+        if one.metadata  # fields without metadata are not job file keys
     }
 
 
@@ -59,7 +59,7 @@ KEYS = {
 
 
 @pytest.mark.parametrize("field", KEYS.values(), ids=KEYS)
-def test_every_key_is_described_with_examples_that_it_takes(field: FieldInfo) -> None:
+def test_every_key_has_a_description_and_valid_examples(field: FieldInfo) -> None:
     assert field.description, "say what the key means: key(description, example)"
     assert field.description.endswith(".")
     assert field.examples, "give an example: key(description, example)"
@@ -71,7 +71,7 @@ def test_every_key_is_described_with_examples_that_it_takes(field: FieldInfo) ->
             assert parse_document(text, "job", Path(), {}).root == {"key": example}
 
 
-def test_every_setting_of_an_optimizer_has_an_example_that_it_takes() -> None:
+def test_every_optimizer_setting_has_a_valid_example() -> None:
     part = next(one for one in reference(job_schema()) if one.place == "tables.NAME.optimizer")
     assert part.kinds.keys() == OPTIMIZERS.keys()
     for kinds, keys in part.keys.items():
@@ -91,12 +91,12 @@ def test_every_setting_of_an_optimizer_has_an_example_that_it_takes() -> None:
         ("serve", "serve"),
     ],
 )
-def test_a_key_is_found_as_a_person_names_it(requested: str, reported: str) -> None:
+def test_a_key_is_found_by_an_informal_path(requested: str, reported: str) -> None:
     found = CliRunner().invoke(app, ["job", "reference", requested])
     assert (found.exit_code, found.stdout.splitlines()[0]) == (0, reported)
 
 
-def test_an_unknown_key_is_rejected_with_the_nearest() -> None:
+def test_an_unknown_key_is_rejected_with_a_suggestion() -> None:
     found = CliRunner().invoke(app, ["job", "reference", "train.batch_sise"])
     assert found.exit_code == 2
     assert "batch_size?" in found.stderr

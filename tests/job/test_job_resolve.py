@@ -59,7 +59,7 @@ def plan_of(**changes: Any) -> Plan:
         (0.5, 0.5),
     ],
 )
-def test_durations(text: object, seconds: float) -> None:
+def test_durations_are_parsed(text: object, seconds: float) -> None:
     assert duration_of(text) == seconds
 
 
@@ -70,7 +70,7 @@ def test_a_wrong_duration_is_rejected(text: object) -> None:
 
 
 @pytest.mark.parametrize("text", ["250ms", "30s", "5m", "6h", "30d", "2w"])
-def test_a_printed_duration_parses_to_the_same(text: str) -> None:
+def test_a_formatted_duration_parses_to_the_same_value(text: str) -> None:
     assert duration_of(format_duration(duration_of(text))) == duration_of(text)
 
 
@@ -188,7 +188,7 @@ def test_features_that_share_a_slot_share_its_policy() -> None:
     assert (policy.slot, policy.ttl_s) == (5, 86_400)
 
 
-def test_dense_variables_keep_the_deviation_of_the_model() -> None:
+def test_dense_variables_use_the_models_initial_standard_deviation() -> None:
     plan = plan_of(model={"kind": "deepfm", "dim": 4, "hidden": [8]}, train={"shards": 4})
     shapes = plan.make_model().dense_shapes()
     owners = even_shard_map(4)
@@ -213,13 +213,13 @@ def test_published_formats_have_label_and_event_time() -> None:
     assert csv.train.max_jump_s is None
 
 
-def test_the_digits_of_a_time_tell_its_unit_unless_the_job_does() -> None:
+def test_the_time_unit_is_inferred_unless_the_job_sets_it() -> None:
     assert plan_of(event_time={"column": "t"}).examples.event_time == EventTimeSpec("t", "auto")
     nanoseconds = plan_of(event_time={"column": "t", "unit": "ns"}).examples.event_time
     assert nanoseconds == EventTimeSpec("t", "ns")
 
 
-def test_a_job_may_say_what_is_missing() -> None:
+def test_a_job_can_define_its_missing_values() -> None:
     assert plan_of().examples.features.missing == USUAL_MISSING
     chosen = plan_of(missing=["NA", "-1"]).examples.features.missing
     assert chosen == MissingTexts(("NA", "-1"), ())
@@ -285,8 +285,8 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
     assert plan.train.quarantine == tmp_path / "bad.jsonl"
 
 
-def test_a_store_that_no_path_can_name_is_rejected_in_a_line() -> None:
-    """As of a folder whose name is in Latin-1."""
+def test_a_store_path_that_is_not_utf_8_is_rejected() -> None:
+    """Such a path comes from a folder whose name is encoded in Latin-1."""
     with pytest.raises(SpecError, match="not valid UTF-8; rename the file or folder"):
         resolve(parse_job(job_text()), source=NoSource(), store="/models/caf\udce9")
 

@@ -53,7 +53,7 @@ def model_of(**changes: Any) -> str:
     [("0B", 0), ("1KiB", 1024), ("500MB", 500_000_000), ("20GiB", 20 << 30), ("1.5 GiB", 3 << 29),
      (7, 7)],
 )  # fmt: skip
-def test_sizes(text: object, size: int) -> None:
+def test_sizes_are_parsed_and_formatted(text: object, size: int) -> None:
     assert size_of(text) == size
     assert size_of(format_size(size)) == size
 
@@ -64,7 +64,7 @@ def test_a_wrong_size_is_rejected(text: object) -> None:
         size_of(text)
 
 
-def test_without_a_store_section_there_is_none() -> None:
+def test_a_job_without_a_store_section_has_no_store() -> None:
     plan = plan_of()
     assert plan.store is None
     assert "none" in store_facts(plan)
@@ -85,13 +85,13 @@ def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
 
 
 @pytest.mark.parametrize("url", ["s3://bucket/store", "memory://store", "file:///tmp/store"])
-def test_a_url_stays_as_it_is(url: str) -> None:
+def test_a_store_url_is_not_resolved_as_a_path(url: str) -> None:
     store = plan_of(store={"url": url}).store
     assert store is not None
     assert store.url == url
 
 
-def test_a_store_section_in_full() -> None:
+def test_all_keys_of_the_store_section_are_read() -> None:
     plan = plan_of(
         store={
             "url": "memory://s",

@@ -1,4 +1,4 @@
-"""A feature that knows what it is to predict is told before anything is learned."""
+"""A feature that leaks the label is reported before training."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RECORDS = 600
 
 
 def output(folder: Path, *command: str, feature: dict[str, Any], **job: Any) -> str:
-    """What a command prints of a log in which `paid` is the price of what was bought, and missing else."""
+    """Return a command's output for a log in which only purchases have a value in `paid`."""
     draws = random.Random(4)  # noqa: S311
     lines = ["user,event,paid,price,weekend"]
     for number in range(RECORDS):
@@ -45,7 +45,9 @@ READS = "reads event, the label, which is unknown at request time: leave it out"
 
 
 @pytest.mark.parametrize("command", [("job", "validate"), ("train", "--plain", "--no-report")])
-def test_a_feature_that_reads_the_label_is_told(command: tuple[str, ...], tmp_path: Path) -> None:
+def test_a_feature_that_reads_the_label_is_reported(
+    command: tuple[str, ...], tmp_path: Path
+) -> None:
     event = {"name": "what", "kind": "categorical", "column": "event"}
     assert f"feature what {READS}" in output(tmp_path, *command, feature=event)
     kind = {"name": "what", "kind": "categorical", "column": "kind"}
@@ -53,7 +55,7 @@ def test_a_feature_that_reads_the_label_is_told(command: tuple[str, ...], tmp_pa
     assert "feature what reads kind, computed from event, the label" in reported
 
 
-def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_path: Path) -> None:
+def test_a_leaking_feature_is_reported_but_a_predictive_one_is_not(tmp_path: Path) -> None:
     note = "determines the label in all samples"
     for column, is_reported in (("paid", True), ("price", False), ("weekend", False)):
         for kind in ("numeric", "bucketised"):
@@ -62,7 +64,7 @@ def test_what_is_known_only_afterwards_is_told_and_what_only_helps_is_not(tmp_pa
             assert (note in output(tmp_path, "job", "validate", feature=feature)) == is_reported
 
 
-def test_texts_of_several_values_that_are_never_split_are_told(tmp_path: Path) -> None:
+def test_lists_in_strings_that_are_never_split_are_reported(tmp_path: Path) -> None:
     note = "reads strings such as 'a0|b0' as one value each: set separator: '|' if | separates them"
     lines = [f"a{number}|b{number},{number % 2}" for number in range(10)]
     (tmp_path / "log.csv").write_text("\n".join(["tags,click", *lines]) + "\n")

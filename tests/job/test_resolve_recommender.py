@@ -63,6 +63,6 @@ REJECTED = [
 
 
 @pytest.mark.parametrize(("changes", "message"), REJECTED, ids=[one for _, one in REJECTED])
-def test_a_key_that_does_not_fit_is_rejected_with_a_reason(tmp_path, changes, message):
+def test_an_unsupported_key_is_rejected_with_a_reason(tmp_path, changes, message):
     with pytest.raises(JobFileError, match=message):
         resolve(load_job(write_job(tmp_path, **JOB | changes)), source=NoSource())

@@ -1,4 +1,4 @@
-"""Which jobs `trilith serve` answers from a child process."""
+"""The choice of `trilith serve` between serving from threads and from a child process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What cannot be counted is refused with a sentence that says what to change; a store goes on with other counts where it can."""
+"""Invalid statistics settings are rejected with advice, and a store resumes after compatible changes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def plan_of(store: Path, statistics: Any) -> Plan:
         ),
     ],
 )  # fmt: skip
-def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
+def test_invalid_statistics_are_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError) as caught:
         resolve(parse_job(job_text(**{"statistics": "auto", **changes})))
     assert "statistics" in str(caught.value)
@@ -60,8 +60,8 @@ def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
 
 
 @pytest.mark.system
-def test_a_store_says_which_counts_it_has(tmp_path: Path) -> None:
-    """Other windows are refused by name; to stop counting, or to begin, is not."""
+def test_a_store_rejects_changed_windows(tmp_path: Path) -> None:
+    """Changed windows are rejected with the table's name. Turning statistics off or on is allowed."""
     store = tmp_path / "store"
     with LocalRun(plan_of(store, COUNTED), clock=ManualClock(1), serve=False) as run:
         run.run(threading.Event())
@@ -73,7 +73,7 @@ def test_a_store_says_which_counts_it_has(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_job_begins_to_count_with_the_store_it_has(tmp_path: Path) -> None:
+def test_statistics_can_be_added_to_an_existing_store(tmp_path: Path) -> None:
     store = tmp_path / "store"
     with LocalRun(plan_of(store, None), clock=ManualClock(1), serve=False) as run:
         run.run(threading.Event())

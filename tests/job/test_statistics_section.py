@@ -1,4 +1,4 @@
-"""What a job measures of its ids: chosen by name, learned from and served."""
+"""The statistics section: selecting statistics by name, training on them and serving them."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
     assert found.inputs == whole.inputs
 
 
-def test_what_is_no_outcome_is_rejected_with_those_there_are() -> None:
+def test_an_unknown_outcome_is_rejected_with_the_valid_ones() -> None:
     with pytest.raises(JobFileError) as caught:
         measured(count=["views", "clck"])
     assert "statistics.count[1]: found clck" in str(caught.value)
@@ -69,7 +69,7 @@ def test_what_is_no_outcome_is_rejected_with_those_there_are() -> None:
 
 
 @pytest.mark.system
-def test_a_job_that_measures_clicks_alone_learns_and_answers() -> None:
+def test_a_job_that_counts_only_clicks_trains_and_serves() -> None:
     plan = plan_of({"of": ["item"], "windows": ["1h"], "count": ["click"]})
     assert plan.examples.features.layout.numbers == (
         "item click count 1h",

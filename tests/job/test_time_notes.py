@@ -1,4 +1,4 @@
-"""What train and validate say of event times that are hardly what they are read as, and of their order."""
+"""The warnings of `train` and `validate` about implausible or unordered event times."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MOMENTS = [datetime.fromtimestamp(BEGIN_S + i * HOUR_S, UTC) for i in range(60)]
 
 
 def reported(folder: Path, times: Sequence[object], **event_time: Any) -> str:
-    """The note on times, which train and validate both give; "": neither does."""
+    """Return the warning about times that both `train` and `validate` print, or "" if there is none."""
     lines = [f'"{time}",u{i % 7},{int(i % 3 == 0)}' for i, time in enumerate(times)]
     notes = [
         " ".join(line.split())
@@ -43,13 +43,13 @@ def reported(folder: Path, times: Sequence[object], **event_time: Any) -> str:
         ([round(when.timestamp()) // 60 for when in MOMENTS], "unit: min it is 2024-03-14 09:00"),
     ],
 )
-def test_a_number_that_is_no_likely_time_is_told_with_what_it_may_be(
+def test_an_implausible_time_is_reported_with_a_likely_unit(
     tmp_path: Path, times: Sequence[object], setting: str
 ) -> None:
     assert f"with event_time.{setting}" in reported(tmp_path, times)
 
 
-def test_a_unit_that_a_job_names_is_believed_unless_another_fits(tmp_path: Path) -> None:
+def test_an_explicit_unit_is_trusted_unless_another_fits(tmp_path: Path) -> None:
     since_begin = range(0, 600, 10)
     assert "counts seconds from another starting point" in reported(tmp_path, since_begin)
     assert not reported(tmp_path, since_begin, unit="s")
@@ -61,17 +61,17 @@ def test_one_time_in_the_far_past_is_no_sign_of_a_wrong_unit(tmp_path: Path) -> 
     assert not reported(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
 
 
-def test_texts_that_are_not_read_are_told_with_their_format(tmp_path: Path) -> None:
+def test_unparsable_times_are_reported_with_their_format(tmp_path: Path) -> None:
     times = [f"{when:%m/%d/%Y %I:%M:%S %p}" for when in MOMENTS]
     assert 'set event_time.format: "%m/%d/%Y %I:%M:%S %p"' in reported(tmp_path, times)
 
 
-def test_nothing_is_said_of_good_times(tmp_path: Path) -> None:
+def test_valid_times_cause_no_warning(tmp_path: Path) -> None:
     for times in ([when.isoformat() for when in MOMENTS], range(874_724_710, 874_724_770)):
         assert not reported(tmp_path, times)
 
 
-def test_a_file_that_is_sorted_by_something_else_is_told(tmp_path: Path) -> None:
+def test_a_file_sorted_by_another_column_is_reported(tmp_path: Path) -> None:
     lines = [f"{when.isoformat()},u{i % 5},1" for i, when in enumerate(MOMENTS)]
     note = "is not in time order: set source.order_by: ts"
     by_user = sorted(lines, key=lambda line: line.split(",")[1])

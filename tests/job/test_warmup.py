@@ -1,4 +1,4 @@
-"""Compiling before it matters: a server's first answers wait for no compiler."""
+"""The warm-up compiles kernels early, so that a server's first requests do not wait for the compiler."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 @pytest.mark.parametrize(
     ("duty", "answers"), [("everything", 1), ("replica", 1), ("training", 0), ("worker", 0)]
 )
-def test_who_answers_requests_tries_that_out_before_it_follows_the_job(
+def test_a_server_warms_up_before_it_follows_the_job(
     duty: ProcessRole, answers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A replica takes in no weights while it tries itself out, and the compiler may take a minute."""
+    """A replica applies no updates during its warm-up, which can take a minute."""
     warmed_up: list[ModelHandlers] = []
     warm_up_model = ModelHandlers.warm_up_model
 
@@ -40,10 +40,10 @@ def test_who_answers_requests_tries_that_out_before_it_follows_the_job(
     assert len(warmed_up) == answers
 
 
-def test_completing_examples_is_tried_out_before_any_are_learned(
+def test_enrichers_are_warmed_up_before_training(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """By what was counted of their ids, and by what somebody acted on before."""
+    """The enrichers of this job fill in statistics and histories."""
     completed: list[str] = []
 
     def noting(kind: Any) -> None:
@@ -66,7 +66,7 @@ def test_completing_examples_is_tried_out_before_any_are_learned(
     assert {"Statistics", "Histories"} == set(completed)
 
 
-def test_a_job_that_joins_has_the_joiner_compiled_before_it_answers(tmp_path: Path) -> None:
+def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
         "events": {"path": str(tmp_path / "events")},
         "join": {"labels": {"click": {"window": "10m"}}},
@@ -104,7 +104,7 @@ print(sorted((loaded() | writing) - before))
 
 @pytest.mark.system
 def test_training_and_syncing_need_no_kernel_that_the_warm_up_left_out() -> None:
-    """Compiling one later would stall the worker or the replica for seconds."""
+    """Compiling a kernel later would stall the worker or the replica for seconds."""
     job = job_text(model={"kind": "deepfm"}, statistics="auto")
     command = [sys.executable, "-c", RUN_AFTER_WARM_UP, job]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)

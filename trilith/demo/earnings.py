@@ -44,7 +44,7 @@ def earnings(visits: Sequence[Visit], taste: ClickModel, frozen: Frozen | None) 
     at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
     is_later, attention = at_s >= frozen.at_s, taste.attention(np.arange(shown.shape[1]))
     requests = np.repeat(np.arange(len(users)), items.shape[1])
-    # The copy's clock stops too. Otherwise, its statistics would decay to values that it never trained on.
+    # Freeze the copy's event time too, or its statistics would decay to values that it never trained on.
     others = {"request_id": requests, "event_ts_us": np.full(items.size, times_us[is_later][0])}
     scores = frozen.model.predict(
         taste.context(users[requests]) | taste.attributes(items.ravel()) | others

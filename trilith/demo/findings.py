@@ -1,4 +1,4 @@
-"""The demo's findings and next steps, worded once for the terminal and the report."""
+"""The text of the demo's findings and next steps, shared by the terminal and the report."""
 
 from __future__ import annotations
 

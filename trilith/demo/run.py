@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 # Two minutes of event time pass per second, so the value of an hour's freshness shows after 30 s.
 SPEED = 120.0
 _ONE_TIME_SHARE = 0.3
-# The shard is killed early, because the hour-old copy of the model starts anew after a recovery.
+# The shard is killed early, because the hour-old copy of the model is reset by a recovery.
 _KILL_AT_S, _DOWN_S = 8.0, 1.0
 _POLL_S = 0.02
 
@@ -69,7 +69,7 @@ def run_demo(
     on_progress: Callable[[RunProgress], None],
     notify: Callable[[str], None],
 ) -> DemoResult:
-    """Simulate visitors and train on them for `seconds`, or until `stop` is set. Kill the shard on the way.
+    """Simulate visitors and train on them for `seconds`, or until `stop` is set. Kill the shard once.
 
     `folder` is the one given to demo_plan(). `on_start` is called when everything is up. See LocalRun for
     `notify`. Raises the errors of DemoLoop.

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 # The number of items that a visitor sees.
 SHOWN = 25
-# The site keeps an evenly spaced sample of fewer visits than this.
+# The size limit of the evenly spaced sample of visits that the site keeps.
 _MOST_VISITS = 1_500
 # Splitmix64's step, 2^64 over the golden ratio.
 _GOLDEN = 0x9E3779B97F4A7C15
-# An item ID is its catalog position plus this times the number of earlier items in that position.
+# Item ID = catalog position + _GENERATION * the number of earlier items in that position.
 _GENERATION = 1_000
 _USERS, _PLACES, _SEGMENTS, _CATEGORIES, _DEVICES = 500, 60, 4, 8, 3
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class InlineChooser:
-    """The slates of an engine's current state. Not thread-safe."""
+    """Chooses slates with an engine's current model. Not thread-safe."""
 
     def __init__(self, engine: InlineEngine) -> None:
         spec, serve = engine.predictor.spec, engine.plan.serve

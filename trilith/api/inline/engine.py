@@ -86,7 +86,7 @@ class InlineEngine:
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(plan.examples.features, self.client)
         self.tables = PastTables(self.shards)
-        # By store, the number of records in the checkpoint that this model was last loaded from or saved as.
+        # For each store, the record count of the checkpoint that this engine last loaded or saved.
         self.stored: dict[str, int] = {}
         features, settings = plan.examples.features, worker_settings(plan, 0, 1, staleness=0)
         self._waiting = settings.waiting if plan.store is None else None
@@ -132,7 +132,7 @@ class InlineEngine:
         return self._loop.learner(self.client, self._stream.assignment)
 
     def readied(self, prepared: Prepared, learner: Learner) -> Ready:
-        """Return a batch in the form that a result of learner() takes."""
+        """Convert a batch to the input format of the learner that learner() returns."""
         return next(self._loop.readied([prepared], learner))
 
     def train(
@@ -145,7 +145,7 @@ class InlineEngine:
     ) -> None:
         """Train on the records of a finite source that the model has not trained on yet.
 
-        passes: The passes to reach, including those of earlier calls.
+        passes: The total number of passes, including those of earlier calls.
         checks_first: Read all records before training, so that unusable data leaves the model unchanged.
         Raises SourceError, UnusableDataError and the errors of features and shards.
         """
@@ -171,7 +171,7 @@ class InlineEngine:
         return replace(shard.export(now_us), positions=self.tables.positions_of(shard))
 
     def forget_changes(self) -> None:
-        """Drop the record of removed rows, which only a model update would empty."""
+        """Clear the log of removed rows, which would grow because no model updates are published."""
         for shard in self.shards:
             for table in shard.spec.tables:
                 shard.table(table.name).forget_changes()
@@ -233,7 +233,7 @@ class InlineEngine:
             yield number, batches
 
     def _checked(self, batches: Iterable[Prepared]) -> list[Prepared] | None:
-        """Return all batches, or None if they are too many. Raises the errors of unusable data."""
+        """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""
         kept, records = [], 0
         for one in self.ledger.checked(batches):
             self._reading.between_batches()

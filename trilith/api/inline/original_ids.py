@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 # Records are buffered up to this number, because finding distinct values costs less in large arrays.
 _BUFFERED_ROWS = 1 << 16
-# Few integer IDs are above this, and all but one hashed ID in 256 are.
+# Few integer IDs exceed this value, but 255 of 256 hashed IDs do.
 _LIKELY_A_HASH = 1 << 40
 
 

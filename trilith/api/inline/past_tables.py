@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 SUM = "earlier-tables"
-# An older table is not recognized if it comes again.
+# The number of tables to remember. A forgotten table counts as new if it is trained on again.
 _MOST_TABLES = 10_000
-# After this many calls with one table, further calls reuse the last pass numbers. The offsets that
-# these had are added to a pass that never runs.
+# After this many calls with one table, further calls reuse the last pass numbers. The old offsets of
+# those passes move to _UNUSED_PASS, so that the sum of all offsets is preserved.
 _MOST_CALLS, _UNUSED_PASS = 16, 10**9
 
 
@@ -32,7 +32,7 @@ class PastTables:
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         self._shards = shards
-        # Each table's offsets by pass, from the least recently used table on.
+        # Each table's offsets by pass. The least recently used table comes first.
         self._offsets: OrderedDict[str, dict[int, int]] = OrderedDict()
 
     def close(self) -> list[str]:
@@ -51,7 +51,7 @@ class PastTables:
         return names
 
     def reopen(self, table: str, length: int, passes: int) -> int:
-        """Give the shards a table's offsets, and return the number of passes to reach.
+        """Restore a table's offsets in the shards, and return the total number of passes after this call.
 
         length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
         """

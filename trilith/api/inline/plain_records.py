@@ -112,7 +112,7 @@ class PlainRecords:
         return steps.learn(event_ts_us, quantiles)
 
     def finish(self, span: Span) -> None:
-        """Tell the shard which stream offsets the records since the last call had."""
+        """Advance the shard's stream offset past the records trained on since the last call."""
         steps, self._steps = self._steps, None
         if steps is not None and span.begin < span.end:
             steps.finish(span)

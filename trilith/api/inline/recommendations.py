@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class InlineRecommender:
-    """The recommendations of an engine's current state. Not thread-safe."""
+    """Recommends items with an engine's current model. Not thread-safe."""
 
     def __init__(self, engine: InlineEngine) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
@@ -81,7 +81,7 @@ class InlineRecommender:
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         among = best.among
         if not isinstance(recommender, Recommender):
-            # No replica holds the table, which has one more row for the counts of all items.
+            # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
         return recommendation_from(prediction, best.items, among, best.reasons)
 

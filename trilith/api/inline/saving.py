@@ -130,7 +130,7 @@ def to_store(
         headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in plan.shards[0].tables), 0)
         for shard in engine.shards:
-            # The whole shard, as the changes since an empty one.
+            # Write the whole shard as one block of changes to an empty shard.
             block = replace(
                 engine.export(shard, clock.now_us()),
                 base=False,
@@ -158,7 +158,7 @@ def _records(manifest: Manifest) -> int:
 
 
 def _is_save(manifest: Manifest) -> bool:
-    """Return whether to_store() wrote a checkpoint. A job adds blocks to it, or compacts them."""
+    """Return whether to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
     return all(one.base is None and len(one.blocks) == 1 for one in manifest.shards)
 
 

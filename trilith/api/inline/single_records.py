@@ -54,7 +54,7 @@ class SingleRecords:
         self._time = time if isinstance(time, EventTimeSpec) else None
         self._clock = time if isinstance(time, OffsetClock) else OffsetClock()
         self._max_jump_us = (plan.train.max_jump_s or math.inf) * 1e6
-        # The time of the previous record, if it was too far ahead to be trusted alone.
+        # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
         self._offset = engine.client.positions().get(_PARTITION, 0)
         self._plain = PlainRecords.of(engine, self._learner)
@@ -92,7 +92,7 @@ class SingleRecords:
             prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
             if prediction is not None:
                 self._unscored.append((record, event_ts_us, prediction))
-        except KeyboardInterrupt as error:  # deferring it would take as long as the step
+        except KeyboardInterrupt as error:  # deferring Ctrl-C would cost as much as the step
             error.add_note("The model may have trained on this record without counting it.")
             raise
         if prediction is None or len(self._unscored) >= _SCORED_TOGETHER:
@@ -107,7 +107,7 @@ class SingleRecords:
                 self._engine.forget_changes()
 
     def flush(self) -> None:
-        """End the fast path's run of records, and add them to the metrics."""
+        """Commit the offsets of the fast path's pending records, and add these records to the metrics."""
         if self._plain is None:
             return
         with deferred_interrupts():
@@ -169,7 +169,7 @@ class SingleRecords:
 
 
 def time_of(record: Record, time: EventTimeSpec, use: str) -> int:
-    """Return a record's time in microseconds. Raises RecordsError, which says that it cannot be `use`."""
+    """Return a record's time in microseconds. Raises RecordsError, with `use` as the verb of its message."""
     value = value_of(record, time.column)
     found = plain_time_us(value, time.format) if time.zone is None else None
     if found is None:
