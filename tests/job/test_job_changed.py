@@ -219,7 +219,7 @@ def test_replicas_predict_with_the_stored_feature_layout(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("kind", ["logistic", "deepfm"])
-def test_the_initial_bias_applies_only_to_a_new_model(tmp_path: Path, kind: str) -> None:
+def test_a_job_starts_at_its_initial_bias_and_resumes(tmp_path: Path, kind: str) -> None:
     """This also covers per-example training, in which a kernel computes the logit."""
     model = {"kind": kind} if kind == "logistic" else DEEP
     plan = plan_of(tmp_path, [USER], model=model, train={"initial_bias": -3, "batch_size": 64})
