@@ -141,15 +141,19 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         status_page_facts,
         store_facts,
         table_facts,
-        trains_per_example,
         unique_facts,
     )
+    from trilith.worker.grain import trains_per_example
 
     def line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
     train, serve = plan.train, plan.serve
-    grain = "example by example" if trains_per_example(plan) else f"batches of {train.batch_size:,}"
+    grain = (
+        "example by example"
+        if trains_per_example(train.grain, len(plan.shards), is_local=True)
+        else f"batches of {train.batch_size:,}"
+    )
     line(
         plan.name,
         f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "

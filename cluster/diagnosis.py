@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
+from trilith.worker.grain import trains_per_example
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ def _likely_cause(
             f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "
             "label rate has changed, and check train.initial_bias"
         )
-    by_example = in_one_process and train.grain != "batch" and len(plan.shards) == 1
+    by_example = trains_per_example(train.grain, len(plan.shards), is_local=in_one_process)
     if by_example and plan.examples.features.statistics is None:
         # See "Training example by example" in docs/concepts/parallel-training.md.
         return (

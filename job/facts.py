@@ -15,6 +15,7 @@ from trilith.ps.inspection import describe_optimizer
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.state.names import name_tables_in
+from trilith.worker.grain import trains_per_example
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -81,17 +82,11 @@ def feature_facts(plan: Plan) -> list[FeatureFacts]:
     return [_feature_facts(feature, policies) for feature in features]
 
 
-def trains_per_example(plan: Plan) -> bool:
-    """Return whether the job updates its model after each example when it runs in one process."""
-    grain = plan.train.grain
-    return grain == "example" or (grain == "auto" and len(plan.shards) == 1)
-
-
 def table_facts(plan: Plan) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
-    is_sparse = trains_per_example(plan)
+    is_sparse = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
     return [_table_facts(table, members[table.name], is_sparse=is_sparse) for table in tables]
 
 

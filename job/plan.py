@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from trilith.job.model_recipe import ModelRecipe
 from trilith.job.schema.operator_sections import ClusterSection
 from trilith.ps.buckets import specs_by_shard
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.events import Source
+    from trilith.job.model_recipe import TrainingMode
     from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
     from trilith.job.schema.train_section import TrainSection
     from trilith.model.assemble import ExampleSpec
@@ -30,7 +32,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.serving.config import ServingConfig
     from trilith.serving.server.served_models import FollowedModel
-    from trilith.worker.batch_loop import Grain
     from trilith.worker.guard.settings import GuardSection
 
 
@@ -44,13 +45,14 @@ class TrainedModel:
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:
-    """The job settings that depend on the stored model: feature order, slots and shards."""
+    """The job settings that depend on the stored model: recipe, feature order, slots and shards."""
 
     examples: ExampleSpec
     make_model: Callable[[], Model]
     shards: tuple[ShardSpec, ...]
     make_shards: Callable[[int], tuple[ShardSpec, ...]]
-    grain: Grain = "batch"
+    recipe: ModelRecipe
+    mode: TrainingMode
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,8 @@ class Plan:
     follow_model: Callable[[ModelSource], FollowedModel] | None = None
     definition: Definition | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
+    recipe: ModelRecipe = field(default_factory=ModelRecipe)
+    mode: TrainingMode | None = None
 
     @property
     def closes_loop(self) -> bool:
@@ -101,7 +105,7 @@ class Plan:
         return bool(self.cluster.replicas) and self.streams is not None
 
     def fitted(self, learned: TrainedModel) -> Plan:
-        """Return a copy of the job configuration that uses the feature order and slots of a stored model."""
+        """Return a copy of the job configuration that uses the recipe, feature order and slots of a stored model."""
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source
@@ -115,7 +119,9 @@ class Plan:
             make_model=model.make_model,
             shards=model.shards,
             make_shards=model.make_shards,
-            train=replace(self.train, grain=model.grain),
+            recipe=model.recipe,
+            mode=model.mode,
+            train=model.mode.applied_to(self.train),
         )
 
     def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.job.data_notes.notes import data_notes
+from trilith.job.model_recipe import RecipeInputs
 from trilith.job.opening.access import admin_section, status_page_section
 from trilith.job.opening.base import bases_of
 from trilith.job.opening.events import events_section
@@ -26,7 +27,6 @@ from trilith.job.opening.runtime import (
 from trilith.job.opening.served import loop_of, served_scores
 from trilith.job.opening.stages import check_stages, open_staged
 from trilith.job.plan import ModelPlan, Plan, source_columns
-from trilith.job.recipe.batch_growth import growth_of
 from trilith.job.recipe.calibration import with_calibration
 from trilith.job.recipe.defaults import BY_EXAMPLE, Defaults
 from trilith.job.recipe.definition import definition_of
@@ -47,10 +47,11 @@ from trilith.job.recipe.recommender import (
     with_item_attributes,
     with_recommender_tables,
 )
+from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
 from trilith.job.recipe.shards import shard_specs
 from trilith.job.recipe.slate_roles import first_records, shown_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
-from trilith.job.recipe.statistics import slate_column_of, slate_columns, with_statistics
+from trilith.job.recipe.training_mode import training_mode
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.model.assemble import ExampleSpec
@@ -65,10 +66,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.ingest.stream.events import Source
+    from trilith.job.model_recipe import FirstRecords
     from trilith.job.opening.base_models import StoredBases
     from trilith.job.opening.runtime import ProcessCounts
     from trilith.job.plan import TrainedModel
-    from trilith.job.recipe.slate_roles import FirstRecords
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
@@ -117,7 +118,17 @@ def resolve(
 
     look = partial(first_records, open_first)
     served = served_scores(job, train.metrics, follow=follow) if source is None else None
-    fit_model = partial(_model_plan, job, n_shards, train.metrics, errors, bases, look, served)
+    fit_model = partial(
+        _model_plan,
+        job,
+        n_shards,
+        train.metrics,
+        errors,
+        bases,
+        look,
+        served,
+        is_local=spread is None,
+    )
     model = fit_model(None)
     examples = model.examples
     if train.max_drift_s is not None and (examples.features.is_live or train.delay):
@@ -128,14 +139,8 @@ def resolve(
         )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
-    is_local = spread is None and n_shards == train.workers == 1
-    is_plain_run = is_local and train.delay is None and base is None
-    train = replace(
-        train,
-        grain=model.grain,
-        growth=growth_of(job, model, is_plain_run=is_plain_run),
-        metrics=replace(train.metrics, shown=shown, loop=None if source else loop_of(job)),
-    )
+    metrics = replace(train.metrics, shown=shown, loop=None if source else loop_of(job))
+    train = replace(model.mode.applied_to(train), metrics=metrics)
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)
 
@@ -163,6 +168,8 @@ def resolve(
         open_source=None if source else open_all,
         make_model=model.make_model,
         shards=model.shards,
+        recipe=model.recipe,
+        mode=model.mode,
         train=train,
         serve=serve,
         store=kept,
@@ -203,27 +210,21 @@ def _model_plan(
     look: FirstRecords,
     served: ServedScores | None,
     learned: TrainedModel | None,
+    *,
+    is_local: bool,
 ) -> ModelPlan:
-    stored = None if learned is None else learned.description.features
-    if learned is None and bases is not None:
-        stored = bases.snapshots()[0].manifest.description.features
+    own = None if learned is None else learned.description
+    base = None if bases is None else bases.snapshots()[0].manifest.description
+    of_store, of_base = (None if one is None else stored_recipe(one, job) for one in (own, base))
+    given = RecipeInputs(job, errors, look, of_store, of_base)
+    stored = described.features if (described := own or base) else None
     slots = feature_slots(job.settings.features, stored)
     features = feature_spec(job, slots, errors, learned, stored)
-    features = replace(features, slate_columns=slate_columns(job, metrics))
     with errors.located_at("label"):
         label = label_of(job, errors)
-    features = with_statistics(
-        job,
-        features,
-        label,
-        slate_column_of(job, metrics),
-        errors,
-        learned,
-        look,
-        None if bases is None else bases.snapshots()[0].manifest.description,
-    )
+    recipe, features = resolve_recipe(given, features, label)
     features = with_enrichers(job, features, errors)
-    defaults = Defaults(job, learned)
+    defaults = Defaults(job, learned, recipe)
     with errors.located_at("model"):
         make_model = defaults.model_maker(with_item_attributes(features), features.statistics)
     if bases is not None:
@@ -262,24 +263,13 @@ def _model_plan(
 
     def make_shards(number: int) -> tuple[ShardSpec, ...]:
         _check_grain(job, number, errors)
-        specs = shard_specs(job, features, model, number, errors, learned)
+        specs = shard_specs(given, defaults, features, model, number)
         specs = with_recommender_tables(specs, model)
         return with_state_tables(specs, features, unique, learned)
 
     made = make_shards(shards)
-    return ModelPlan(
-        examples=examples,
-        make_model=make_model,
-        shards=made,
-        make_shards=make_shards,
-        grain=defaults.grain(
-            {
-                table.name: table.optimizer
-                for table in made[0].tables
-                if table.name in features.tables
-            }
-        ),
-    )
+    mode = training_mode(given, recipe, features, made, is_local=is_local)
+    return ModelPlan(examples, make_model, made, make_shards, recipe, mode)
 
 
 def _in_tiers(

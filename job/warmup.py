@@ -29,8 +29,9 @@ from trilith.ps.shard import Shard
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.stream import Span
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
-from trilith.worker.example_learners import example_learner, has_local_shard
+from trilith.worker.example_learners import example_learner
 from trilith.worker.frozen_model import FrozenModel
+from trilith.worker.grain import trains_per_example
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stages import Stages
@@ -102,7 +103,7 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
 
         recommender = RecommenderLearner(model, client, 0, stages, plan.train.metrics.ndcg_at)
         learner = recommender.planning(recommender)
-    elif plan.train.grain == "example" or (plan.train.grain == "auto" and has_local_shard(client)):
+    elif trains_per_example(plan.train.grain, len(shards), is_local=True):
         learner = example_learner(model, layout, client, 0, stages)
     else:
         heads = len(plan.examples.label.loss.heads)

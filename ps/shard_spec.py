@@ -20,6 +20,7 @@ class ShardSpec:
     model: The model configuration's fingerprint. Updates with another fingerprint are rejected.
     seed: Determines every initial weight, together with the names and feature IDs.
     features: Optional descriptions of the features and dense variables, which are saved in checkpoints.
+    recipe: The model recipe as JSON, which is also saved in checkpoints. Shards never read it.
     """
 
     model: str
@@ -28,6 +29,7 @@ class ShardSpec:
     shard: int = 0
     seed: int = 0
     features: Features | None = None
+    recipe: str | None = None
 
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]

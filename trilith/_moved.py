@@ -36,7 +36,7 @@ _TABLE = {
     ("cluster.job.data_notes", "job.data_notes"): "glance>preview",
     ("job", "job.schema"): "document job_columns>columns event_source events features job_file join live_sources operator_sections "
     "parameters problems reference resolve_bandit>bandit section settings sources train_section",
-    ("job", "job.recipe"): "batch_growth defaults definition feature_slots slate_roles "
+    ("job", "job.recipe"): "batch_growth>training_mode defaults definition feature_slots slate_roles "
     "resolve_calibration>calibration resolve_delay>delay resolve_examples>examples resolve_negatives>negatives "
     "resolve_recommender>recommender resolve_shards>shards resolve_state>state resolve_statistics>statistics",
     ("job", "job.opening"): "base_models checkpoint_model followed_model stream "

@@ -22,6 +22,7 @@ from trilith.worker.alignment import (
 from trilith.worker.delayed_labels import DelayedLabels
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
+from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
 from trilith.worker.pipeline import PipelinedLearner
@@ -79,10 +80,6 @@ class OpenStream(Protocol):
         """
         ...
 
-
-# batch: one update per mini-batch. example: each example sees the updates of all earlier examples. auto: per
-# example if the job's only shard is in this process.
-Grain = Literal["batch", "example", "auto"]
 
 # How long to wait for the stream before checking for other work.
 _QUIET_S = 0.02
@@ -263,8 +260,8 @@ class BatchLoop:
         if settings.compensates and (settings.staleness or not is_alone):
             fields = max(1, self._layout.things)
             compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
-        grain = settings.grain
-        self._is_by_example = grain == "example" or (grain == "auto" and has_local_shard(client))
+        shards, is_local = len(client.shards), has_local_shard(client)
+        self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
             return example_learner(
                 model, self._layout, client, own.generation, stages, compensation

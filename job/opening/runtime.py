@@ -14,6 +14,7 @@ from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, access, host_and_port
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import heads_of, unique_events
+from trilith.job.recipe.slates import are_declared, slates_of
 from trilith.job.schema.columns import logged_position
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.problems import did_you_mean
@@ -55,14 +56,11 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
     heads = heads or (("", loss.of_numbers),)
-    negatives = job.settings.negatives
     is_recommender = isinstance(job.settings.model, RecommenderModel)
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
-            impressions=train.metrics.impression_column is not None
-            or job.settings.explode is not None
-            or (negatives is not None and negatives.draw is not None),
+            impressions=are_declared(slates_of(job)),
             # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
             if timed and not is_recommender and not all(numbers for _, numbers in heads)
@@ -94,11 +92,9 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     sources = {"history": stages and stages.history, "live": source}
     return replace(
         train,
-        batch_size=Defaults(job).batch_size,
         padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
         predicts=job.settings.model.predicts,
         compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,
-        grain=train.grain or "batch",
         passes=train.passes if stages is None else stages.passes,
         metrics=metrics,
         # Time derived from record order cannot jump.

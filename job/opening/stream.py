@@ -22,8 +22,8 @@ from trilith.ingest.sources.passes import (
 from trilith.ingest.sources.staged import source_of
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
 from trilith.job.plan import source_columns
-from trilith.job.recipe.batch_growth import batch_sizes
 from trilith.job.recipe.delay import waiting_folder
+from trilith.job.recipe.training_mode import batch_sizes
 from trilith.model.assemble import concatenated
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import Sizes, batches_at_once
@@ -82,7 +82,7 @@ def open_stream(
         windows=windows,
         unread=unread,
     ):
-        size_at = batch_sizes(plan, len(states)) if _splits_freely(plan, stage) else None
+        size_at = batch_sizes(plan.train, len(states)) if _splits_freely(plan, stage) else None
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
         prepared = prepare(
@@ -129,7 +129,7 @@ def passes(
             plan,
             source,
             number,
-            batch_sizes(plan, len(states)),
+            batch_sizes(plan.train, len(states)),
             is_over,
             unread,
             windows,

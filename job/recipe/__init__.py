@@ -1,4 +1,5 @@
 """Resolve a job's keys into its model: features, statistics, optimizers and shards.
 
-Interface: `examples`, `statistics`, `defaults` and `shards`, which the planner calls in this order.
+Interface: the planner calls `examples`, `resolve`, `defaults`, `shards` and
+`training_mode`, in this order.
 """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.recipe.examples import event_time_of, label_of
-from trilith.job.recipe.statistics import slate_column_of
+from trilith.job.recipe.slates import slates_of
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.models.recommender import RecommenderModel
@@ -44,8 +44,8 @@ def definition_of(job: LoadedJob) -> dict[str, Any]:
         found["label"] = {"column": label_of(job, errors).columns[0]}
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
-    if (slate := slate_column_of(job, settings.train.metrics)) is not None:
-        train["metrics"] = {**train.get("metrics", {}), "impression": slate}
+    if (slates := slates_of(job).value) is not None and slates.column is not None:
+        train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
         found["train"] = train
     for name, keys in _INNER_KEYS.items():

@@ -8,10 +8,12 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import has_clock, named_features
+from trilith.job.recipe.training_mode import batch_size_of
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
@@ -31,6 +33,7 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.job.model_recipe import RecipeInputs
     from trilith.job.plan import TrainedModel
     from trilith.job.schema.document import ErrorLocations, KeyPath
     from trilith.job.schema.features import Admission
@@ -51,25 +54,19 @@ _MOST_BATCH_FLOATS = 1 << 32
 
 
 def shard_specs(
-    job: LoadedJob,
-    features: FeatureSpec,
-    model: Model,
-    shards: int,
-    errors: ErrorLocations,
-    learned: TrainedModel | None = None,
+    given: RecipeInputs, defaults: Defaults, features: FeatureSpec, model: Model, shards: int
 ) -> tuple[ShardSpec, ...]:
     """Return the tables and dense variables that each shard holds. Raises JobFileError.
 
-    learned: The model in the checkpoint store. The ID namespaces of its removed features stay reserved.
+    The ID namespaces of a stored model's removed features stay reserved.
     """
-    settings = job.settings
+    job, errors, learned = given.job, given.errors, defaults.learned
     _check_tables(job, features, errors)
     described = describe_features(features)
     reserved: Features = ()
     if learned is not None and learned.description.features is not None:
         reserved = reserved_features(learned.description.features, described, learned.reset)
         described = (*described, *reserved)
-    defaults = Defaults(job, learned)
     tables = tuple(
         _with_reserved(
             _table_spec(job, features, name, model, shards, errors, defaults), learned, reserved
@@ -97,22 +94,23 @@ def shard_specs(
             dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
         if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
             dense.append(HISTOGRAM)
-    _check_sizes(job, features, model, dense, errors)
+    _check_sizes(batch_size_of(given, defaults.recipe), features, model, dense, errors)
     fingerprint = f"{job.name}@{_fingerprint(job, features, tables, dense)}"
     with errors.located_at("tables"):
         whole = ShardSpec(
             model=fingerprint,
             tables=(*tables, *kept),
             dense=tuple(dense),
-            seed=settings.train.seed,
+            seed=job.settings.train.seed,
             features=described,
+            recipe=msgspec.json.encode(defaults.recipe).decode(),
         )
     with errors.located_at("train", "shards"):
         return specs_by_shard(whole, shards)
 
 
 def _check_sizes(
-    job: LoadedJob,
+    batch_size: int,
     features: FeatureSpec,
     model: Model,
     dense: Sequence[DenseSpec],
@@ -128,7 +126,6 @@ def _check_sizes(
         )
     tabled = sum(len(among) for among in features.tables.values())
     layers = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
-    batch_size = Defaults(job).batch_size
     floats = batch_size * (tabled * model.row_width + layers)
     if floats > _MOST_BATCH_FLOATS:
         errors.reject(

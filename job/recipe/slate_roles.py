@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
+from trilith.job.model_recipe import SlateRoles
 from trilith.job.recipe.examples import has_clock
-from trilith.model.features.statistic import Statistic
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.slates import slate_keys
 from trilith.model.values import identifiers
@@ -21,30 +20,13 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.section import Text
     from trilith.ingest.stream.events import Source
-    from trilith.job.plan import TrainedModel
+    from trilith.job.model_recipe import FirstRecords, RecipeInputs, Slates
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec, FidFeature
 
-    # Returns the given columns of the stream's first records, or None if there are none yet.
-    FirstRecords = Callable[[Sequence[Text]], pa.RecordBatch | None]
-
 # A feature describes items if more than this share of adjacent IDs within slates differ.
 _DIFFER = 0.05
-
-
-@dataclass(frozen=True, slots=True)
-class SlateRoles:
-    """The roles of ID features in a slate.
-
-    `items` vary within a slate and `shared` do not. `who` is the shared feature that identifies the user, if
-    known.
-    """
-
-    items: tuple[str, ...]
-    shared: tuple[str, ...] = ()
-    who: str | None = None
 
 
 def shown_feature(
@@ -62,37 +44,19 @@ def shown_feature(
     return None if roles is None else next(iter(roles.items), None)
 
 
-def stored_roles(learned: TrainedModel, known: dict[str, FidFeature]) -> SlateRoles | None:
-    """Infer the item, context and user features from a stored model's statistics, or return None."""
-    stored = [one for one in learned.description.features or () if one.kind == Statistic.kind]
-    ids = [dict(one.settings).get("ids", "").split(", ") for one in stored]
-    if not ids:
-        return None
-    pairs = [one for one in ids if len(one) > 1]
-    items = dict.fromkeys(one[1] for one in pairs if one[1] in known)
-    shared = dict.fromkeys(one[0] for one in pairs if one[0] in known)
-    # The user is the only shared feature that is also counted on its own.
-    who = next((one[0] for one in ids if len(one) == 1 and one[0] in shared), None)
-    if not pairs:
-        items = dict.fromkeys(one[0] for one in ids if one[0] in known)
-        # With slates, the statistics include their size, and items have ranks. The user has none.
-        if [""] in ids and not any(one.name.endswith(" rank") for one in stored):
-            return SlateRoles((), tuple(items), next(iter(items), None))
-    return SlateRoles(tuple(items), tuple(shared), who if who in known else None)
-
-
 def roles_of(
-    job: LoadedJob,
-    features: FeatureSpec,
-    known: Sequence[FidFeature],
-    page: str | None,
-    first_records: FirstRecords,
+    given: RecipeInputs, features: FeatureSpec, known: dict[str, FidFeature], slates: Slates | None
 ) -> SlateRoles:
-    """Infer which ID features describe items, context and the user. By default, all are item features."""
-    found = None
-    if page is not None or job.settings.explode is not None:
-        found = _observed_roles(job, features, known, page, first_records)
-    return found or SlateRoles(tuple(one.name for one in known))
+    """Return which ID features describe items, context and the user. By default, all are item features."""
+    if given.stored is not None and given.stored.statistics.value is not None:
+        roles = given.stored.statistics.value.roles
+        items = tuple(name for name in roles.items if name in known)
+        shared = tuple(name for name in roles.shared if name in known)
+        return SlateRoles(items, shared, roles.who if roles.who in known else None)
+    found = slates and _observed_roles(
+        given.job, features, [*known.values()], slates.column, given.first_records
+    )
+    return found or SlateRoles(tuple(known))
 
 
 def _observed_roles(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.ingest.joiner.spec import REQUEST
-from trilith.job.recipe.defaults import Defaults
+from trilith.job.model_recipe import Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.examples import has_clock, heads_of
-from trilith.job.recipe.slate_roles import SlateRoles, roles_of, stored_roles
+from trilith.job.recipe.slate_roles import roles_of
+from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import (
@@ -16,63 +16,32 @@ from trilith.model.features.statistics import (
     Statistics,
     StatisticsSection,
 )
-from trilith.model.slates import DRAWN_SLATE
-from trilith.model.stacking import MOST_STATISTICS, STACKING
+from trilith.model.stacking import MOST_STATISTICS
 from trilith.ps.kernels.counters import TICK_S
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from trilith.job.plan import TrainedModel
-    from trilith.job.recipe.slate_roles import FirstRecords
+    from trilith.job.model_recipe import RecipeInputs, Slates
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
-    from trilith.ps.store.description import ModelDescription
-    from trilith.worker.metrics.spec import MetricsSpec
 
 _PATH = ("statistics",)
 _IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
 
-def slate_column_of(job: LoadedJob, metrics: MetricsSpec) -> str | None:
-    """Return the column that identifies a slate, or None if each record is its own slate."""
-    if job.settings.explode is not None:
-        return None
-    return metrics.impression_column or (None if job.settings.join is None else REQUEST)
-
-
-def slate_columns(job: LoadedJob, metrics: MetricsSpec) -> tuple[str, ...]:
-    """Return the columns that identify a record's slate; see FeatureSpec."""
-    column, negatives = (
-        metrics.impression_column or slate_column_of(job, metrics),
-        job.settings.negatives,
-    )
-    drawn = () if negatives is None or negatives.draw is None else (DRAWN_SLATE,)
-    return drawn if column is None else (column, *drawn)
-
-
 def with_statistics(
-    job: LoadedJob,
-    features: FeatureSpec,
-    label: LabelSpec | HeadLabels,
-    slate: str | None,
-    errors: ErrorLocations,
-    learned: TrainedModel | None,
-    first_records: FirstRecords,
-    base: ModelDescription | None,
-) -> FeatureSpec:
-    """Add the job's statistics, if any. Raises JobFileError.
-
-    slate: The slate ID column. base: The base model, whose statistics the job must provide.
-    """
-    given = job.settings.statistics
-    if given is None:
-        return features
-    section = StatisticsSection() if given == "auto" else given
+    given: RecipeInputs, features: FeatureSpec, label: LabelSpec | HeadLabels, slates: Slates | None
+) -> tuple[FeatureSpec, Decision[StatisticsSet | None]]:
+    """Add the job's statistics to its features, and return the decision too. Raises JobFileError."""
+    job, errors, wanted = given.job, given.errors, given.job.settings.statistics
+    if wanted is None:
+        return features, Decision(None)
+    section = StatisticsSection() if wanted == "auto" else wanted
     _check(job, errors)
     known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
     for at, name in enumerate(section.of or ()):
@@ -92,17 +61,25 @@ def with_statistics(
             )
     windows_s = tuple(sorted({round(window_s) for window_s in section.windows}))
     measured = _measured(section.count, labels, errors)
-    has_slates = slate is not None or job.settings.explode is not None
+    has_slates, is_reduced = slates is not None, False
     if section.of is not None:
+        roles, reason = SlateRoles(tuple(section.of)), "the full set for each listed feature"
         counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
     else:
         # A bandit's crosses, and fixed features such as the position, are neither items nor users.
         skipped = {*features.held, *(one.name for one in job.settings.features if one.is_added)}
         known = {name: one for name, one in known.items() if name not in skipped}
-        stored = None if learned is None else stored_roles(learned, known)
-        roles = stored or roles_of(job, features, list(known.values()), slate, first_records)
+        roles = roles_of(given, features, known, slates)
         counted, inputs = _listed(roles.items, labels, windows_s, has_slates=False)
-        if has_slates or not _takes_all(job, learned, base, inputs):
+        if has_slates:
+            reason = (
+                f"item features: {', '.join(roles.items) or 'none'}; user: {roles.who or 'none'}"
+            )
+        elif why := _why_reduced(given, len(inputs)):
+            is_reduced, reason = True, f"a few for each ID feature, because {why}"
+        else:
+            reason = "the full set for each ID feature"
+        if has_slates or is_reduced:
             counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
     inputs = tuple(
         one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
@@ -113,24 +90,25 @@ def with_statistics(
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with errors.located_at(*_PATH):
         _ = statistics.rule
-        return replace(features, features=(*features.features, *inputs), enrichers=(statistics,))
-
-
-def _takes_all(
-    job: LoadedJob,
-    learned: TrainedModel | None,
-    base: ModelDescription | None,
-    inputs: Sequence[Statistic],
-) -> bool:
-    """Return whether `statistics: auto` gives a job without slates all of `inputs`, instead of a few."""
-    if base is not None:
-        is_full = any(
-            one.kind == Statistic.kind and one.name.endswith(" age") for one in base.features or ()
+        features = replace(
+            features, features=(*features.features, *inputs), enrichers=(statistics,)
         )
-        return STACKING in base.dense and is_full
-    # Without a stacked regression they add more noise than signal, and they would slow a small model down.
-    is_stacked = Defaults(job, learned).stacks(len(inputs), has_slates=False)
-    return is_stacked and job.settings.model.has_layers and len(inputs) <= MOST_STATISTICS
+    return features, Decision(
+        StatisticsSet(len(inputs), roles, is_reduced), reason, "statistics.of"
+    )
+
+
+def _why_reduced(given: RecipeInputs, full: int) -> str | None:
+    """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
+    if (base := given.base) is not None:
+        of_base = base.statistics.value
+        is_full = base.stacking.value and of_base is not None and not of_base.is_reduced
+        return None if is_full else "the base model has no more"
+    if not given.job.settings.model.has_layers:
+        return "more would slow this model down"
+    if full > MOST_STATISTICS:
+        return f"the full set exceeds {MOST_STATISTICS}"
+    return None if decide_stacking(given, None, full).value else "more add noise without stacking"
 
 
 def _means(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 
@@ -56,12 +56,17 @@ class ModelDescription:
 
     seed: Determines the initial values of fids without a row.
     features: The model's features in order, then removed ones. None in stores that predate this field.
+    recipe: The model recipe (job.model_recipe) as JSON. None in stores that predate this field.
     """
 
     seed: int
     tables: Mapping[str, TableDescription]
     dense: Mapping[str, DenseDescription]
     features: Features | None = None
+    recipe: str | None = None
+
+    def __setstate__(self, state: Sequence[Any]) -> None:
+        ModelDescription.__init__(self, *state)  # the pickles of earlier releases have fewer fields
 
     @property
     def state_tables(self) -> set[str]:
@@ -98,6 +103,7 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
             for variable in spec.dense
         },
         features=specs[0].features,
+        recipe=specs[0].recipe,
     )
 
 

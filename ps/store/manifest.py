@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 # Per partition, the offset ranges [begin, end) to skip whenever the stream is read again.
 Skips = dict[str, tuple[tuple[int, int], ...]]
 
-# Early descriptions have only the seed, the tables and the dense variables.
-_FIELDS_BEFORE_FEATURES = 3
+# Early descriptions have only the seed, the tables and the dense variables. Readers ignore later fields.
+_FIELDS_BEFORE_FEATURES, _FIELDS_BEFORE_RECIPE = 3, 4
 # Longer than any real chain, and small enough that a corrupt file cannot exhaust memory.
 _MOST_BLOCKS = 1 << 20
 
@@ -197,6 +197,7 @@ def _description_fields(description: ModelDescription) -> list[object]:
             ]
             for one in description.features
         ],
+        *([] if description.recipe is None else [description.recipe]),
     ]
 
 
@@ -239,6 +240,7 @@ def _read_description(fields: Fields) -> ModelDescription:
             for name, variable in fields.named("dense variable", None)
         },
         features=_read_features(fields.optional_inner("features")) if is_named else None,
+        recipe=fields.text() if fields.length > _FIELDS_BEFORE_RECIPE else None,
     )
 
 

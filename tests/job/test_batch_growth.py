@@ -9,7 +9,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve
-from trilith.job.recipe.batch_growth import batch_sizes
+from trilith.job.recipe.training_mode import batch_sizes
 
 USER = {"name": "user", "kind": "categorical", "column": "user_id"}
 SLATES = {"metrics": {"impression": "user_id"}}
@@ -20,7 +20,9 @@ def plan_of(spread=None, **changes):
 
 
 def sizes_of(plan, shards=1):
-    return [batch_sizes(plan, shards)(place) for place in (0, 65_535, 65_536, 131_072, 1 << 30)]
+    return [
+        batch_sizes(plan.train, shards)(place) for place in (0, 65_535, 65_536, 131_072, 1 << 30)
+    ]
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm"])

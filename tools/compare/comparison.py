@@ -17,6 +17,7 @@ from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import learn_here
 from trilith.tools.compare.shared_batches import SharedTrialStream
 from trilith.tools.compare.trials import Trial
+from trilith.worker.grain import trains_per_example
 from trilith.worker.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
@@ -156,4 +157,5 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 
 def _looks_up(plan: Plan) -> bool:
     """Return whether a job looks up embeddings once per batch, not per example. This only affects speed."""
-    return plan.train.grain == "batch" or isinstance(plan.make_model(), LayeredModel)
+    per_example = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
+    return not per_example or isinstance(plan.make_model(), LayeredModel)

@@ -1,0 +1,112 @@
+"""The model recipe: the decisions that turn a job file into a model, which every checkpoint stores (ADR 0116)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from msgspec import Struct
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    import pyarrow as pa
+
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.worker.grain import Grain
+    from trilith.worker.stream.batching import Growth
+
+    # Returns the given columns of the stream's first records, or None if there are none yet.
+    FirstRecords = Callable[[Sequence[str]], pa.RecordBatch | None]
+
+T = TypeVar("T")
+
+# The versions of the rules for checkpoints without a recipe, and for new stores. A store keeps its version.
+LEGACY_VERSION, VERSION = 1, 2
+
+
+class Decision(Struct, Generic[T], frozen=True):
+    """A resolved value, its reason, and the job key that changes it. Without a reason, it is not printed."""
+
+    value: T
+    reason: str = ""
+    key: str = ""
+
+
+class Slates(Struct, frozen=True):
+    """How examples form slates.
+
+    column: The column that groups records, or None if each record yields a whole slate.
+    keys: The columns that identify an example's slate; see FeatureSpec.slate_columns.
+    """
+
+    column: str | None
+    keys: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return "one per record" if self.column is None else f"by {self.column}"
+
+
+class SlateRoles(Struct, frozen=True):
+    """The roles of ID features: `items` vary within a slate, and `shared` do not. `who` identifies the user."""
+
+    items: tuple[str, ...]
+    shared: tuple[str, ...] = ()
+    who: str | None = None
+
+
+class StatisticsSet(Struct, frozen=True):
+    """The number of a model's statistics, their features, and whether each feature gets only a few."""
+
+    count: int
+    roles: SlateRoles
+    is_reduced: bool = False
+
+    def __str__(self) -> str:
+        return str(self.count)
+
+
+class ModelRecipe(Struct, frozen=True):
+    """The decisions about a model. A field's default applies to stored recipes that lack the field.
+
+    initial_bias: The log-odds at which predictions start, or None to follow the mean label.
+    """
+
+    version: int = VERSION
+    slates: Decision[Slates | None] = Decision(None)
+    statistics: Decision[StatisticsSet | None] = Decision(None)
+    stacking: Decision[bool] = Decision(False)
+    initial_bias: Decision[float | None] = Decision(None)
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingMode:
+    """How a run starts to train. Unlike the recipe, it depends on the deployment and is not stored."""
+
+    updates: Decision[str]
+    batch_size: Decision[int]
+    grain: Grain
+    growth: Growth | None
+
+    def applied_to(self, train: TrainSection) -> TrainSection:
+        return replace(
+            train, grain=self.grain, batch_size=self.batch_size.value, growth=self.growth
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RecipeInputs:
+    """Everything that a rule may read. `stored` and `base` are the recipes of the checkpoint and the base model."""
+
+    job: LoadedJob
+    errors: ErrorLocations
+    first_records: FirstRecords
+    stored: ModelRecipe | None
+    base: ModelRecipe | None
+
+    @property
+    def version(self) -> int:
+        """The version of the rules that apply. A new model shares its base model's statistics, and so its rules."""
+        return (self.stored or self.base or ModelRecipe()).version

@@ -1,0 +1,49 @@
+"""Infer the recipe of a checkpoint that stores none, from the names of its features and variables."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.job.model_recipe import (
+    LEGACY_VERSION,
+    Decision,
+    ModelRecipe,
+    SlateRoles,
+    StatisticsSet,
+)
+from trilith.job.recipe.slates import NO_SLATES, slates_of
+from trilith.model.features.statistic import Statistic
+from trilith.model.stacking import STACKING
+from trilith.ps.optimizers import BASE_RATE
+
+if TYPE_CHECKING:
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.store.description import ModelDescription
+
+
+def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
+    """Return the recipe that a checkpoint was trained with. Only the job knows the slate column."""
+    statistics = [one for one in stored.features or () if one.kind == Statistic.kind]
+    ids = [dict(one.settings).get("ids", "").split(", ") for one in statistics]
+    suffixes = {one.name.rpartition(" ")[2] for one in statistics}
+    found = StatisticsSet(len(ids), _roles(ids, suffixes), is_reduced="age" not in suffixes)
+    return ModelRecipe(
+        LEGACY_VERSION,
+        slates=slates_of(job) if "size" in suffixes else NO_SLATES,
+        statistics=Decision(found if statistics else None),
+        stacking=Decision(STACKING in stored.dense, "the store was created this way"),
+        initial_bias=Decision(None if BASE_RATE in stored.dense else 0.0),
+    )
+
+
+def _roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
+    """Infer the roles of features from the IDs by which each statistic is counted."""
+    singles = tuple(dict.fromkeys(one[0] for one in ids if len(one) == 1 and one[0]))
+    if pairs := [one for one in ids if len(one) > 1]:
+        shared, items = (tuple(dict.fromkeys(one[at] for one in pairs)) for at in (0, 1))
+        # The user is the only shared feature that is also counted on its own.
+        return SlateRoles(items, shared, next((one for one in singles if one in shared), None))
+    # In slates, items have ranks. A feature without ranks is the user.
+    if "size" in suffixes and "rank" not in suffixes:
+        return SlateRoles((), singles, next(iter(singles), None))
+    return SlateRoles(singles)

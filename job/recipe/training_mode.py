@@ -1,0 +1,146 @@
+"""Decide how a job trains: per example or per batch, and with which batch sizes."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.job.model_recipe import Decision, TrainingMode
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.delay import delay_of
+from trilith.job.recipe.examples import heads_of
+from trilith.job.recipe.negatives import sampling_of
+from trilith.model.loss import LOGISTIC
+from trilith.model.models.recommender import RecommenderModel
+from trilith.ps.admission import AdmitAll
+from trilith.ps.optimizers import Kalman
+from trilith.worker.grain import trains_per_example
+from trilith.worker.stream.batching import Growth
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.job.model_recipe import ModelRecipe, RecipeInputs
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.optimizers import Optimizer
+    from trilith.ps.shard import ShardSpec
+    from trilith.ps.table.spec import TableSpec
+    from trilith.worker.grain import Grain
+
+# Examples per push with per-example updates, and examples per mini-batch step otherwise.
+_PUSH_EXAMPLES = 1_024
+_STEP_EXAMPLES = 64
+# The step size of multi-label models. Small steps partly make up for the lack of per-example updates.
+_HEADS_EXAMPLES = 32
+# The step size with statistics. They already describe new IDs, so larger steps lose little quality. Under a
+# stacked regression, a model with per-example updates needs no smaller steps than one without layers.
+_COUNTED_EXAMPLES = 512
+# Larger batches of a recommender are faster, but train its ranker on fewer requests.
+_RECOMMENDER_EVENTS = 256
+# A bandit's prior variances take one step per batch.
+_BANDIT_EXAMPLES = 256
+# For layers that train on slates with statistics. Each example changes an older model less.
+_OF_LAYERS = Growth(19, 3)
+# For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
+_OF_EXAMPLES = Growth(16, 2)
+
+
+def training_mode(
+    given: RecipeInputs,
+    recipe: ModelRecipe,
+    features: FeatureSpec,
+    shards: Sequence[ShardSpec],
+    *,
+    is_local: bool,
+) -> TrainingMode:
+    """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
+    job, settings, tables = given.job, given.job.settings, shards[0].tables
+    grain = _grain(job, [one.optimizer for one in tables if one.name in features.tables])
+    per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
+    updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
+    if grain.value == "auto" and not per_example:
+        reason = "the job has several shards" if is_local else "the job runs on a cluster"
+        updates = Decision("per batch", reason, "train.shards" if is_local else "")
+    growth = None
+    if not (settings.train.batch_size or heads_of(job)):
+        is_alone = len(shards) == settings.train.workers == 1
+        if settings.model.has_layers:
+            growth = _OF_LAYERS if settings.statistics and features.slate_columns else None
+        elif per_example and is_alone and _ignores_batches(given, features, tables):
+            growth = _OF_EXAMPLES
+    reason = "the job sets it" if settings.train.batch_size else "the default for this model"
+    reason += ", which grows in long streams" if growth else ""
+    size = Decision(batch_size_of(given, recipe), reason, "train.batch_size")
+    return TrainingMode(updates, size, grain.value, growth)
+
+
+def _grain(job: LoadedJob, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
+    """Return the grain that suits a model with these row optimizers, wherever its shards are."""
+    settings, defaults, sampling = job.settings, Defaults(job), sampling_of(job)
+    if settings.train.grain:
+        return Decision(settings.train.grain, "the job sets it", "train.grain")
+    if not defaults.supports_per_example:
+        key = "labels" if settings.labels else "model.kind"
+        return Decision("batch", "this model has no per-example updates", key)
+    if len(optimizers) != 1:
+        return Decision("batch", "per-example updates need exactly one table", "tables")
+    if not isinstance(optimizers[0], Kalman):
+        if not settings.model.is_linear or defaults.loss.of_numbers:
+            return Decision("batch", "per-example updates need the kalman optimizer", "tables")
+    elif sampling is not None and sampling.correction == "weight":
+        # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
+        # overpredict severalfold.
+        return Decision("batch", "the negatives are weighted", "negatives.correction")
+    return Decision("auto", "the default for this model", "train.grain")
+
+
+def batch_size_of(given: RecipeInputs, recipe: ModelRecipe) -> int:
+    """Return the batch size at the start of the stream."""
+    settings, defaults = given.job.settings, Defaults(given.job)
+    train, model = settings.train, settings.model
+    if train.batch_size:
+        return train.batch_size
+    if isinstance(model, RecommenderModel):
+        return _RECOMMENDER_EVENTS
+    if model.adds_evidence:
+        return _BANDIT_EXAMPLES
+    if defaults.loss.heads:
+        return _HEADS_EXAMPLES
+    if model.has_layers and settings.statistics is not None:
+        is_plain = recipe.slates.value is None and defaults.loss.name == LOGISTIC.name
+        return _PUSH_EXAMPLES if is_plain and model.by_example else _COUNTED_EXAMPLES
+    in_steps = model.has_layers or (train.grain == "batch" and model.by_example)
+    return _STEP_EXAMPLES if in_steps else _PUSH_EXAMPLES
+
+
+def batch_sizes(train: TrainSection, shards: int) -> Callable[[int], int]:
+    """Return the function that gives the batch size after a number of records."""
+    # A running job that gets more shards stops updating per example.
+    if train.growth is None or (train.growth == _OF_EXAMPLES and shards > 1):
+        return lambda _: train.batch_size
+    return partial(train.growth.size_at, train.batch_size)
+
+
+def _ignores_batches(
+    given: RecipeInputs, features: FeatureSpec, tables: Sequence[TableSpec]
+) -> bool:
+    """Return whether per-example updates make the same predictions at any batch size."""
+    settings = given.job.settings
+    # These are updated or sampled once per batch.
+    per_batch = (
+        settings.calibration,
+        given.base,
+        delay_of(given.job, given.errors),
+        settings.explode,
+        settings.train.replay,
+        settings.serve.recommend,
+    )
+    return (
+        all(one is None for one in per_batch)
+        and not (features.layout.dense_width or features.is_live or features.slate_columns)
+        # Expiry, eviction and admission use the batch's event time or its random seed.
+        and not any(table.expires or table.on_full == "evict" for table in tables)
+        and all(isinstance(one.admission, AdmitAll) for table in tables for one in table.slots)
+    )
