@@ -105,6 +105,7 @@ class RecipeInputs:
     first_records: FirstRecords
     stored: ModelRecipe | None
     base: ModelRecipe | None
+    is_loaded: bool  # see TrainedModel
 
     @property
     def version(self) -> int:

@@ -37,10 +37,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """The description of a model in a checkpoint store, and the names of the weights to reset on resume."""
+    """The description of a model in a checkpoint store, and the names of the weights to reset on resume.
+
+    is_loaded: Whether the model is used as it was trained, as by `trilith score`, rather than resumed by its job.
+    """
 
     description: ModelDescription
     reset: tuple[str, ...] = ()
+    is_loaded: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +57,7 @@ class ModelPlan:
     make_shards: Callable[[int], tuple[ShardSpec, ...]]
     recipe: ModelRecipe
     mode: TrainingMode
+    definition: Definition
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +114,7 @@ class Plan:
         if self.fit_model is None:
             return self
         model, source = self.fit_model(learned), self.source
-        before, now = (one.examples.features.logged for one in (self, model))
+        before, now = (one.examples.optional_columns for one in (self, model))
         if self.open_source is not None and {*now} - {*before}:
             source = self.open_source(model.examples)
         return replace(
@@ -121,6 +126,7 @@ class Plan:
             make_shards=model.make_shards,
             recipe=model.recipe,
             mode=model.mode,
+            definition=model.definition,
             train=model.mode.applied_to(self.train),
         )
 

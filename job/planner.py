@@ -187,7 +187,7 @@ def resolve(
         make_shards=model.make_shards,
         fit_model=fit_model,
         follow_model=partial(_followed_model, host=job),
-        definition=Definition(json.dumps(definition_of(job)), str(job.code_folder)),
+        definition=model.definition,
         data_notes=partial(data_notes, job, examples, workers=workers),
     )
     if spread is not None:
@@ -216,7 +216,8 @@ def _model_plan(
     own = None if learned is None else learned.description
     base = None if bases is None else bases.snapshots()[0].manifest.description
     of_store, of_base = (None if one is None else stored_recipe(one, job) for one in (own, base))
-    given = RecipeInputs(job, errors, look, of_store, of_base)
+    is_loaded = learned is not None and learned.is_loaded
+    given = RecipeInputs(job, errors, look, of_store, of_base, is_loaded)
     stored = described.features if (described := own or base) else None
     slots = feature_slots(job.settings.features, stored)
     features = feature_spec(job, slots, errors, learned, stored)
@@ -269,7 +270,8 @@ def _model_plan(
 
     made = make_shards(shards)
     mode = training_mode(given, recipe, features, made, is_local=is_local)
-    return ModelPlan(examples, make_model, made, make_shards, recipe, mode)
+    definition = Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder))
+    return ModelPlan(examples, make_model, made, make_shards, recipe, mode, definition)
 
 
 def _in_tiers(

@@ -77,7 +77,7 @@ def read_model(
     Needs memory for all weights plus one shard. Raises NoCheckpointError, IncompatibleModelError, StoreError.
     """
     check_trained(location, manifest)
-    plan = plan.fitted(TrainedModel(manifest.description))
+    plan = plan.fitted(TrainedModel(manifest.description, is_loaded=True))
     specs = specs_for(plan, location, manifest)
     # A replica that holds only some buckets serves rows and makes no predictions.
     make_model = plan.make_model if buckets in (None, NO_BUCKETS) else None

@@ -68,7 +68,7 @@ def followed_model(
             f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
-    plan = plan.fitted(TrainedModel(manifest.description))
+    plan = plan.fitted(TrainedModel(manifest.description, is_loaded=True))
     specs = plan.shard_specs(len(manifest.shards))
     if found := differences(manifest.description, describe(specs)):
         raise IncompatibleModelError(printable_url(url), found)

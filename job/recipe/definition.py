@@ -11,6 +11,7 @@ from trilith.model.event_time import EventTimeSpec
 from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
+    from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.job_file import LoadedJob
 
 # The source of a definition. Parquet implies no label or time, and has lists.
@@ -32,7 +33,7 @@ _HOW_TO_RUN = {
 }
 
 
-def definition_of(job: LoadedJob) -> dict[str, Any]:
+def definition_of(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str, Any]:
     """Return the keys of a valid job with the same model, whose source is a folder of Parquet files."""
     root, settings, errors = job.document.root, job.settings, ErrorLocations(job.document)
     found: dict[str, Any] = {"job": job.name, "source": {"format": "parquet", "path": DATA_FOLDER}}
@@ -44,7 +45,8 @@ def definition_of(job: LoadedJob) -> dict[str, Any]:
         found["label"] = {"column": label_of(job, errors).columns[0]}
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
-    if (slates := slates_of(job).value) is not None and slates.column is not None:
+    slates = (slates_of(job) if recipe is None else recipe.slates).value
+    if slates is not None and slates.column is not None:
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
         found["train"] = train

@@ -14,12 +14,16 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
 
 _KEY = "train.metrics.impression"
-NO_SLATES = Decision[Slates | None](None, "no key groups the records", _KEY)
+NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)
 
 
 def decide_slates(given: RecipeInputs) -> Decision[Slates | None]:
-    """Return the slates of a job's model."""
-    return slates_of(given.job)
+    """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
+    own, stored = slates_of(given.job), given.stored
+    if stored is None or stored.statistics.value is None or (own.value and stored.slates.value):
+        return own
+    is_deliberate = are_declared(own) or are_declared(stored.slates)
+    return own if is_deliberate and not given.is_loaded else stored.slates
 
 
 def slates_of(job: LoadedJob) -> Decision[Slates | None]:

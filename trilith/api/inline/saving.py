@@ -64,7 +64,7 @@ def copy_of(engine: InlineEngine) -> EngineCopy:
 
 def from_copy(plan: Plan, copy: EngineCopy, clock: Clock) -> InlineEngine:
     """Return an engine with a copy's state. `plan` must come from the definition of the same model."""
-    plan = plan.fitted(TrainedModel(copy.description))
+    plan = plan.fitted(TrainedModel(copy.description, is_loaded=True))
     plan = replace(plan, shards=plan.shard_specs(len(copy.shards)))
     shards = [Shard(spec) for spec in plan.shards]
     for shard, data in zip(shards, copy.shards, strict=True):
@@ -96,7 +96,7 @@ def from_store(
 ) -> InlineEngine:
     """Return an engine with a checkpoint's model. Raises IncompatibleModelError or StoreError."""
     check_trained(location, manifest)
-    plan = plan.fitted(TrainedModel(manifest.description))
+    plan = plan.fitted(TrainedModel(manifest.description, is_loaded=True))
     as_stored = specs_for(plan, location, manifest)
     plan = plan if manifest.aligned else replace(plan, shards=as_stored)
     shards = _restorer(location, notify).restore(manifest, plan.shards)
