@@ -29,7 +29,9 @@ from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import EVERY_ID, Statistics
 from trilith.model.fids import column_fids, slot_prefix
 from trilith.model.models import build_model
-from trilith.model.normalised import QUANTILES, normalised
+from trilith.model.normalised import QUANTILES
+from trilith.model.pipeline import Pipeline
+from trilith.model.stage import PipelineSpec
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.counters import LAST, TICK_S
@@ -149,7 +151,7 @@ def model_of(kind: str) -> Model:
     """The model as a job makes it."""
     name, options = OPTIONS[kind]
     layout = features(kind).layout
-    return normalised(build_model(name, layout, options), layout, None)
+    return Pipeline(lambda inner: build_model(name, inner, options), PipelineSpec(layout))
 
 
 def first_block(model: Model, kind: str = "deepfm") -> Block:

@@ -35,6 +35,7 @@ from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.model import prepare_to_serve
+from trilith.model.pipeline import Pipeline
 from trilith.ps.shard import Shard
 
 if TYPE_CHECKING:
@@ -128,8 +129,8 @@ def compare_answers(arrow: Path) -> Figures:
         ("built_in", BUILT_IN),
     ):
         plan = plan_of(arrow, CANDIDATES, CANDIDATES, options)
-        model, shard = plan.make_model(), Shard(plan.shards[0])
-        notify(f"{name}: ready to serve after {seconds(prepare_to_serve, model):.1f} s")
+        model, shard = Pipeline.of(plan.make_model()), Shard(plan.shards[0])
+        notify(f"{name}: ready to serve after {seconds(prepare_to_serve, model.core):.1f} s")
         batch = replace(
             plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
         )

@@ -15,8 +15,8 @@ from trilith.job.planner import resolve
 from trilith.model.assemble import concatenated
 from trilith.model.batch import Batch, Inputs
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import loss_of
-from trilith.model.tiers import BASE, TieredModel
+from trilith.model.pipeline import Pipeline
+from trilith.model.tiers import BASE
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.shard import Shard
@@ -56,8 +56,11 @@ class OnlineModel:
         layout = self.layout = plan.examples.features.layout
 
         def make_model() -> Model:
-            model = plan.make_model()
-            return model if bases is None else TieredModel(model, layout, bases)
+            model = Pipeline.of(plan.make_model())
+            if bases is None:
+                return model
+            options = {**model.spec.options, BASE: bases}
+            return Pipeline(lambda _: model.core, replace(model.spec, options=options))
 
         self._model, spec = make_model(), plan.shards[0]
         if bases is not None:
@@ -89,7 +92,7 @@ class OnlineModel:
         times_us = _times(records)
         features = self._examples.features.extract(records, times_us)
         batch = Batch(features.size, features.columns, features.dense, times_us)
-        return loss_of(self._model).predictions(self.logits(batch))
+        return Pipeline.of(self._model).loss.predictions(self.logits(batch))
 
     def logits(self, batch: Batch) -> F32:
         """Of examples with these features, float32[size]."""

@@ -27,7 +27,7 @@ from trilith.job.opening.runtime import (
 from trilith.job.opening.served import loop_of, served_scores
 from trilith.job.opening.stages import check_stages, open_staged
 from trilith.job.plan import ModelPlan, Plan, source_columns
-from trilith.job.recipe.calibration import with_calibration
+from trilith.job.recipe.calibration import calibration_of
 from trilith.job.recipe.defaults import BY_EXAMPLE, Defaults
 from trilith.job.recipe.definition import definition_of
 from trilith.job.recipe.delay import delay_of, with_delay_checked
@@ -57,13 +57,14 @@ from trilith.job.schema.features import FidFeatureSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
-from trilith.model.tiers import TieredModel
+from trilith.model.platt import SCALING
+from trilith.model.tiers import BASE
 from trilith.ps.optimizers import Kalman
 from trilith.ps.store.definition import Definition
 from trilith.worker.metrics.earnings import columns_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from trilith.ingest.stream.events import Source
     from trilith.job.model_recipe import FirstRecords
@@ -71,8 +72,6 @@ if TYPE_CHECKING:
     from trilith.job.opening.runtime import ProcessCounts
     from trilith.job.plan import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.features import FeatureLayout
-    from trilith.model.model import Model
     from trilith.model.served_scores import ServedScores
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.serving_record import ModelSource
@@ -226,8 +225,6 @@ def _model_plan(
     recipe, features = resolve_recipe(given, features, label)
     features = with_enrichers(job, features, errors)
     defaults = Defaults(job, learned, recipe)
-    with errors.located_at("model"):
-        make_model = defaults.model_maker(with_item_attributes(features), features.statistics)
     if bases is not None:
         if job.settings.model.pools and features.layout.has_derived:
             errors.reject(
@@ -238,9 +235,10 @@ def _model_plan(
         with errors.located_at("base"):
             bases = bases.beneath(describe_features(features))
             bases.check()
-        make_model = partial(_in_tiers, make_model, features.layout, bases)
-    make_model = with_calibration(job, features, make_model, errors)
+    stages: dict[str, object] = {BASE: bases, SCALING: calibration_of(job, features, errors)}
     with errors.located_at("model"):
+        layout = with_item_attributes(features)
+        make_model = defaults.model_maker(layout, features.statistics, stages)
         model = make_model()
     weight = job.settings.weight
     wanted = [*features.columns, *label.columns, *metrics.columns]
@@ -272,12 +270,6 @@ def _model_plan(
     mode = training_mode(given, recipe, features, made, is_local=is_local)
     definition = Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder))
     return ModelPlan(examples, make_model, made, make_shards, recipe, mode, definition)
-
-
-def _in_tiers(
-    make_model: Callable[[], Model], layout: FeatureLayout, bases: StoredBases
-) -> TieredModel:
-    return TieredModel(make_model(), layout, bases)
 
 
 def _check_grain(job: LoadedJob, shards: int, errors: ErrorLocations) -> None:

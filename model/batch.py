@@ -215,6 +215,17 @@ class Inputs:
     rows: Mapping[str, F32]
     dense: Mapping[str, F32]
 
+    @property
+    def numbers(self) -> F32:
+        return self.batch.dense
+
+    @property
+    def has_labels(self) -> bool:
+        return self.batch.labels is not None
+
+    def fids_of(self, feature: str) -> U64:
+        return self.batch.columns[feature].fids
+
 
 @dataclass(frozen=True, slots=True)
 class Gradients:

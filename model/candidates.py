@@ -37,6 +37,18 @@ class Candidates(NamedTuple):
     numbers: F32
     dense: Mapping[str, F32]
 
+    @property
+    def has_labels(self) -> bool:
+        return False
+
+    def fids_of(self, feature: str) -> U64:
+        """Return a feature's ID for each candidate, or a single ID if the candidates share it."""
+        at = self.order.tolist().index(self.layout.field_names.index(feature))
+        if at < self.shared:
+            return self.fids[self.places[at], None]
+        begin = self.shared + (at - self.shared) * self.size
+        return self.fids[self.places[begin : begin + self.size]]
+
     def with_numbers(self, numbers: F32) -> Candidates:
         return self if numbers is self.numbers else self._replace(numbers=numbers)
 
@@ -46,7 +58,7 @@ class Candidates(NamedTuple):
         whole = np.empty((len(fields), n), np.int64)
         whole[self.order[:shared]] = self.places[:shared, None]
         whole[self.order[shared:]] = self.places[shared:].reshape(-1, n)
-        names = [field.name for field in fields]
+        names = self.layout.field_names
         lookup = Lookup(
             self.fids,
             np.bincount(whole.reshape(-1), minlength=len(self.fids)).astype(np.uint32),

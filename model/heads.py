@@ -12,7 +12,7 @@ import numpy as np
 
 from trilith.model.errors import ModelError
 from trilith.model.graph import joined
-from trilith.model.loss import LOGISTIC, Loss, loss_of
+from trilith.model.loss import LOGISTIC, Loss
 from trilith.model.model import DenseShape
 from trilith.ps.optimizers import RunningMean
 
@@ -104,9 +104,8 @@ class HeadsLoss(Loss):
 class OneHead:
     """An inference-only view of a multi-task model that predicts a single label."""
 
-    def __init__(self, model: Model, name: str) -> None:
+    def __init__(self, model: Model, several: Loss, name: str) -> None:
         """Select the label `name`, or the first if it is empty. Raises ModelError for an unknown name."""
-        several = loss_of(model)
         if name and name not in several.heads:
             known = ", ".join(several.heads) or "only one label"
             raise ModelError(f"unknown label {name!r}; the model has {known}")

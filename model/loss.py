@@ -312,9 +312,3 @@ def finite_predictions(loss: Loss, logits: F32) -> F32 | None:
         fill = sigmoids_of_few if len(logits) <= BRIEF else sigmoids
         return found if fill(logits, found) else None
     return loss.predictions(logits) if np.isfinite(logits).all() else None
-
-
-def loss_of(model: object) -> Loss:
-    """Return a model's `loss` attribute, or logistic loss if it has none."""
-    loss: Loss = getattr(model, "loss", LOGISTIC)
-    return loss

@@ -49,8 +49,8 @@ class Layered(NamedTuple):
 class Model(Protocol):
     """A model: a pure forward function and its gradient. The parameters are passed in, not stored.
 
-    An instance may hold scratch memory, so it is not thread-safe. A wrapper exposes the wrapped model as
-    `inner`. A model with a graph() method can be exported to ONNX (model.graph).
+    An instance may hold scratch memory, so it is not thread-safe. A model with a graph() method can be
+    exported to ONNX (model.graph).
     """
 
     @property
@@ -97,8 +97,6 @@ class LayeredModel(Model, Protocol):
         ...
 
 
-def prepare_to_serve(model: object) -> None:
-    """Run the one-time setup that speeds up inference, for a model and every model that it wraps."""
-    while model is not None:
-        getattr(model, "prepare_to_serve", lambda: None)()
-        model = getattr(model, "inner", None)
+def prepare_to_serve(core: Model) -> None:
+    """Run the one-time setup that speeds up inference, if the core model has one."""
+    getattr(core, "prepare_to_serve", lambda: None)()

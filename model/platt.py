@@ -13,22 +13,18 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.batch import Gradients
-from trilith.model.candidates import forward_candidates
-from trilith.model.loss import loss_of, sigmoid
-from trilith.model.model import DenseShape, LayeredModel
-from trilith.model.normalised import initial_logit_of
-from trilith.model.scratch import SavedForward
+from trilith.model.candidates import Candidates
+from trilith.model.loss import sigmoid
+from trilith.model.model import DenseShape
+from trilith.model.stage import OutputStage, PipelineSpec
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch, Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
-    from trilith.model.model import Layered, Model
 
 SCALING = "platt_scaling"
 # The state of a segment: its evidence (the sum of p (1 - p), roughly its positives), the offset, the mean and
@@ -101,24 +97,12 @@ class PlattScaling:
         found: F32 = logits * factors[segments] + offsets[segments]
         return found
 
-    def segments_of(self, candidates: Candidates, field: int) -> int | I64:
-        """Return each candidate's calibration segment (int64[n]), or one int if all have the same segment."""
-        if not self.fids:
+    def segments_of(self, given: Inputs | Candidates) -> int | I64:
+        """Return the segment of each example (int64[n]), or one int if they share it, which is faster."""
+        if self.feature is None or not self.fids:
             return 0
-        at = candidates.order.tolist().index(field)
-        n, shared = candidates.size, candidates.shared
-        if at < shared:
-            return self._numbers.get(int(candidates.fids[candidates.places[at]]), 0)
-        begin = shared + (at - shared) * n
-        return self._segments_of(candidates.fids[candidates.places[begin : begin + n]])
-
-    def scaled(self, batch: Batch, logits: F32, known: F32) -> F32:
-        """Return calibrated probabilities for a training batch, not corrected for negative sampling.
-
-        After that correction, they equal the predictions that replicas serve.
-        """
-        shift = np.float32(0 if batch.sampling is None else batch.sampling.shift)
-        return sigmoid(self.corrected(logits + shift, self.segments(batch), known) - shift)
+        fids = given.fids_of(self.feature)
+        return self._numbers.get(fids.item(), 0) if len(fids) == 1 else self._segments_of(fids)
 
     def observed(self, batch: Batch, logits: F32, known: F32) -> F32:
         """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
@@ -161,103 +145,44 @@ class PlattScaling:
         return found
 
 
-class ScaledModel:
-    """A model wrapper that applies Platt scaling at inference. Batches with labels get unscaled logits."""
+class CalibrationStage(OutputStage):
+    """Applies Platt scaling. It is fitted to logits that are corrected for negative sampling."""
 
-    def __init__(self, model: Model, scaling: PlattScaling) -> None:
-        self.inner = model
-        self.scaling = scaling
-        self.loss = loss_of(model)
-        self.initial_logit = initial_logit_of(model)
-        self._pending: SavedForward[F32] = SavedForward()
-        self._last: tuple[F32, int, list[tuple[float, float]], F32, F32] | None = None
+    name = SCALING
 
-    @property
-    def row_width(self) -> int:
-        return self.inner.row_width
-
-    @property
-    def leading_zeros(self) -> int:
-        return self.inner.leading_zeros
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._scaling: PlattScaling = spec.options[SCALING]
+        self._shift = np.float32(spec.shift)
+        self._last: tuple[F32, Coefficients] | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the shapes of the wrapped model's dense variables and of the Platt scaling parameters."""
-        return {**self.inner.dense_shapes(), SCALING: self.scaling.dense_shape()}
+        return {self.variable: self._scaling.dense_shape()}
 
-    def forward(self, inputs: Inputs) -> F32:
-        logits = self.inner.forward(inputs)
-        if inputs.batch.labels is None:
-            segments = self.scaling.segments(inputs.batch)
-            return self.scaling.corrected(logits, segments, inputs.dense[SCALING])
-        self._pending.put(inputs, logits)
-        return logits
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        known = given.dense[self.variable]
+        # Requests reuse the coefficients of a model version, whose arrays are immutable.
+        if self._last is None or self._last[0] is not known or not isinstance(given, Candidates):
+            self._last = known, self._scaling.coefficients(known)
+        (factors, offsets), segments = self._last[1], self._scaling.segments_of(given)
+        lacks_shift = self._shift and given.has_labels
+        found: F32 = (logits + self._shift if lacks_shift else logits) * factors[segments]
+        found += offsets[segments]
+        return found - self._shift if lacks_shift else found
 
-    def forward_candidates(self, candidates: Candidates) -> F32:
-        logits = forward_candidates(self.inner, candidates)
-        known = candidates.dense[SCALING]
-        # Cache the coefficients per model version, whose arrays are immutable.
-        if self._last is None or self._last[0] is not known:
-            factors, offsets = self.scaling.coefficients(known)
-            names = [field.name for field in candidates.layout.fields]
-            field = names.index(self.scaling.feature) if self.scaling.feature else 0
-            pairs = list(zip(factors.tolist(), offsets.tolist(), strict=True))
-            self._last = known, field, pairs, factors, offsets
-        _, field, pairs, factors, offsets = self._last
-        segments = self.scaling.segments_of(candidates, field)
-        if isinstance(segments, int):
-            factor, offset = pairs[segments]
-            logits *= factor
-            logits += offset
-            return logits
-        logits *= factors[segments]
-        logits += offsets[segments]
-        return logits
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        return {self.variable: self._scaling.observed(batch, logits, dense[self.variable])}
 
-    def graph(self, given: GraphInputs) -> Value:
-        """Add the scaled model to an ONNX graph. Segments need the extra input `fids:FEATURE` (int64[n])."""
-        logits, scaling = given.through(self.inner), self.scaling
-        factors, offsets = scaling.coefficients(given.dense[SCALING])
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        """Add the scaling to an ONNX graph. Segments need the extra input `fids:FEATURE` (int64[n])."""
+        scaling = self._scaling
+        factors, offsets = scaling.coefficients(given.dense[self.variable])
         if not scaling.fids:
             return logits.scaled(factors[0], offsets[0])
         fids = logits.graph.input(f"fids:{scaling.feature}", np.int64).expanded(1)
         own = fids.then("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).floats()
         factor, offset = (own @ (each[1:, None] - each[0]) + each[0] for each in (factors, offsets))
         return logits.scaled(factor, offset)
-
-    def backward(self, dlogits: F32) -> Gradients:
-        """Return the wrapped model's gradients, plus this batch's update to the calibration parameters."""
-        inputs, logits = self._pending.take()
-        found = self.inner.backward(dlogits)
-        observed = self.scaling.observed(inputs.batch, logits, inputs.dense[SCALING])
-        return Gradients(found.rows, {**found.dense, SCALING: observed})
-
-
-class ScaledLayers(ScaledModel):
-    """Platt scaling (calibration) for a factorization machine with dense layers, trained per example."""
-
-    def __init__(self, model: LayeredModel, scaling: PlattScaling) -> None:
-        super().__init__(model, scaling)
-        self._layered = model
-
-    def forward_layered(self, inputs: Inputs) -> Layered:
-        return self._layered.forward_layered(inputs)
-
-    def backward_layers(self, dlogits: F32) -> Gradients:
-        return self._layered.backward_layers(dlogits)
-
-
-def scaled(make_model: Callable[[], Model], scaling: PlattScaling) -> ScaledModel:
-    """Create a model wrapped with Platt scaling. If the model is a LayeredModel, so is the wrapper."""
-    model = make_model()
-    if isinstance(model, LayeredModel):
-        return ScaledLayers(model, scaling)
-    return ScaledModel(model, scaling)
-
-
-def scaling_of(model: object) -> PlattScaling | None:
-    """Return a model's Platt scaling, or None if it has none."""
-    found: PlattScaling | None = getattr(model, "scaling", None)
-    return found
 
 
 def log_odds(probabilities: F32) -> F32:

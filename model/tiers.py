@@ -10,19 +10,18 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
-from trilith.model.batch import Batch, Gradients
-from trilith.model.loss import loss_of
+from trilith.model.batch import Batch
+from trilith.model.errors import ModelError
 from trilith.model.model import DenseShape
-from trilith.model.normalised import initial_logit_of
+from trilith.model.stage import OffsetStage, PipelineSpec
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
-    from trilith.model.model import Model
+    from trilith.model.graph import GraphInputs, Value
 
 BASE = "base"
 # float32 is exact up to 2^24, so a 60-bit base model number is split into three words.
@@ -58,50 +57,25 @@ class FrozenBases(Protocol):
         ...
 
 
-class TieredModel:
-    """A model that adds its own logits to those of a frozen base model.
+class BaseModelStage(OffsetStage):
+    """Adds the logits of a frozen base model. The job must have all features of the base model.
 
     When a newer base model has loaded, the next training batch switches to it. Trained embeddings are kept.
     """
 
-    def __init__(self, model: Model, layout: FeatureLayout, bases: FrozenBases) -> None:
-        """Take ownership of the trainable `model`. `layout` must include all features of the base model."""
-        self.loss = loss_of(model)
-        self.initial_logit = initial_logit_of(model)
-        self._model = model
-        self._numbers = layout.numbers
-        self._bases = bases
-        # Keeps the base model in use alive. For inference, only prepare() sets this.
+    name = BASE
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._bases: FrozenBases = spec.options[BASE]
+        # This reference keeps the current base model in memory. For inference, only preload() sets it.
         self._kept: FrozenBase | None = None
-        self._dense: Mapping[str, F32] = {}
-
-    @property
-    def row_width(self) -> int:
-        return self._model.row_width
-
-    @property
-    def leading_zeros(self) -> int:
-        return self._model.leading_zeros
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
-        """Return the dense variable shapes, including `base`, which stores the base model's version number."""
-        named = DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))
-        return {**self._model.dense_shapes(), BASE: named}
+        return {BASE: DenseShape((4,), optimizer=RunningMean(group=4, horizon=1.0))}
 
-    def forward(self, inputs: Inputs) -> F32:
-        self._dense = inputs.dense
-        return self._model.forward(inputs) + self.base_logits(inputs.batch, inputs.dense)
-
-    def backward(self, dlogits: F32) -> Gradients:
-        """Return the model's own gradients, plus the update that switches to a newer base model, if any."""
-        found = self._model.backward(dlogits)
-        return Gradients(found.rows, {**found.dense, **self.successor(self._dense)})
-
-    def base_logits(self, batch: Batch, dense: Mapping[str, F32]) -> F32:
-        """Return the base model's logits for a batch (float32[size]). Raises PsError if that model is gone.
-
-        dense: The dense variables that were pulled with the batch's rows.
-        """
+    def offsets(self, batch: Batch, dense: Mapping[str, F32]) -> F32:
+        """Return the base model's logits (float32[size]). Raises PsError if that model is gone."""
         number = number_of(dense[BASE])
         base = self._kept
         if base is None or base.number != number:
@@ -110,15 +84,18 @@ class TieredModel:
                 self._kept = base
         layout = base.layout
         columns = {field.name: batch.columns[field.name] for field in layout.fields}
-        numbers = [self._numbers.index(name) for name in layout.numbers]
+        numbers = [self.layout.numbers.index(name) for name in layout.numbers]
         return base.logits(Batch(batch.size, columns, batch.dense[:, numbers], batch.event_ts_us))
 
-    def successor(self, dense: Mapping[str, F32]) -> dict[str, F32]:
+    def update(self, dense: Mapping[str, F32]) -> dict[str, F32]:
         """Return the gradient that switches to a newer base model version, or {} if there is none."""
         newest = self._bases.newest()
         return {BASE: base_update(newest)} if newest > number_of(dense[BASE]) else {}
 
-    def prepare(self, dense: Mapping[str, F32]) -> None:
+    def graph(self, given: GraphInputs) -> Value:  # noqa: ARG002
+        raise ModelError("this model does not support ONNX export; export it with --format parquet")
+
+    def preload(self, dense: Mapping[str, F32]) -> None:
         """Load the base model version recorded in the dense variables. Raises PsError if it no longer exists."""
         self._bases.newest()  # start loading it before it is selected
         if BASE not in dense:

@@ -13,7 +13,7 @@ from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.model.assemble import select
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import loss_of
+from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.worker.served_values import ServedValues
 from trilith.worker.waiting_folder import SEGMENT_RECORDS
@@ -51,7 +51,7 @@ class DelayedLabels:
         enrichers: Sequence[Enricher],
         folder: WaitingFolder,
     ) -> None:
-        self._model, self._loss, self._folder = model, loss_of(model), folder
+        self._model, self._loss, self._folder = model, Pipeline.of(model).loss, folder
         self._client = RoutingClient(client.shards)
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, len(self._loss.heads))

@@ -6,20 +6,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
-from trilith.model.loss import loss_of, sigmoid
-from trilith.model.model import LayeredModel
+from trilith.model.loss import sigmoid
+from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
-from trilith.model.normalised import QUANTILES, Normaliser, initial_logit_of
-from trilith.model.platt import SCALING, log_odds, scaling_of
+from trilith.model.pipeline import Pipeline
+from trilith.model.platt import log_odds
 from trilith.model.sample_weights import with_scaled_weights
-from trilith.model.stacking import STACKING, stacking_of
-from trilith.model.tiers import TieredModel
+from trilith.model.stage import PipelineSpec
 from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import ExamplePush, RowGradients
 from trilith.worker.learners import Ready, SynchronousLearner
@@ -69,11 +66,11 @@ class ExampleLearner(SynchronousLearner):
         Raises WorkerError if the features span several tables or the job has several shards.
         """
         super().__init__(generation, stages)
-        self._model = model
+        if model is None:
+            model = Pipeline(partial(build_model, "logistic"), PipelineSpec(layout, initial_bias=0))
+        self._model = Pipeline.of(model)
         self._compensation = compensation
-        self._loss = loss_of(model)
-        self._initial_logit = np.float32(initial_logit_of(model))
-        self._scaling, self._stacking = scaling_of(model), stacking_of(model)
+        self._loss = self._model.loss
         tables = list(layout.tables)
         if len(tables) != 1:
             raise WorkerError(
@@ -87,7 +84,6 @@ class ExampleLearner(SynchronousLearner):
             )
         self._table = tables[0]
         self._fields = layout.fields
-        self._normaliser = Normaliser(self._stacking.inner_layout if self._stacking else layout)
         # If each field has one fid and its own slot, no example can contain a fid twice.
         self._distinct = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
@@ -113,7 +109,7 @@ class ExampleLearner(SynchronousLearner):
             updates = {**examples.state, **state.updates}
             examples = replace(examples, state=updates, event_ts_us=event_ts_us)
         final: list[F32] = []
-        if (self._scaling or self._stacking) and batch.size:
+        if self._model.outputs and batch.size:
             observed = partial(self._observed, batch, examples, self._shard.pull_dense(), final)
             examples = replace(examples, observed=observed)
         try:
@@ -136,26 +132,17 @@ class ExampleLearner(SynchronousLearner):
         final: list[F32],
         probabilities: F32,
     ) -> Mapping[str, F32]:
-        """Return the updates of stacking and calibration, and append their predictions to `final`."""
-        logits, updates = log_odds(probabilities), {}
-        if self._stacking is not None:
-            if STACKING not in examples.statistics:
-                updates = self._stacking.observed(batch, logits)
-            logits = self._stacking.corrected(batch.dense, logits, dense[STACKING])
-        if self._scaling is None:
-            final.append(sigmoid(logits))
-            return updates
-        final.append(self._scaling.scaled(batch, logits, dense[SCALING]))
-        return {**updates, SCALING: self._scaling.observed(batch, logits, dense[SCALING])}
+        """Return the updates of the output stages, and append their predictions to `final`."""
+        inputs = Inputs(batch, {}, {}, dense)
+        logits, updates = self._model.finish(log_odds(probabilities), inputs, examples.statistics)
+        final.append(sigmoid(logits))
+        return updates
 
     def _push_of(self, ready: Ready) -> ExamplePush:
-        numbers = ready.prepared.batch.dense
-        if self._stacking is not None:
-            numbers = numbers.take(self._stacking.kept, axis=1)
-        quantiles = self._normaliser.gradient(numbers)
-        known = self._shard.pull_dense()[QUANTILES] if quantiles else None
-        inputs = self._normaliser.scores(numbers, known, quantiles)
-        return replace(self._flat(ready), inputs=inputs, statistics=quantiles)
+        model = self._model
+        dense = self._shard.pull_dense() if model.core_layout.numbers or model.offsets else {}
+        inputs, offsets, updates = model.prepare_examples(ready.prepared.batch, dense)
+        return replace(self._flat(ready), inputs=inputs, logits=offsets, statistics=updates)
 
     def _flat(self, ready: Ready) -> ExamplePush:
         batch = ready.prepared.batch
@@ -163,7 +150,7 @@ class ExampleLearner(SynchronousLearner):
         return self.examples_of(batch, flat, ready.prepared.slates)
 
     def examples_of(self, batch: Batch, flat: Flat, slates: I64 | None = None) -> ExamplePush:
-        """Return a batch as a push of examples, with its numeric inputs as they are."""
+        """Return a batch as a push of examples, before any stage has run."""
         return ExamplePush(
             spans=spans_of(batch),
             event_ts_us=int(batch.event_ts_us.max(initial=0)),
@@ -184,24 +171,6 @@ class ExampleLearner(SynchronousLearner):
             field_offsets=flat.field_offsets,
             importance=batch.weights,
             slates=slates,
-            logits=np.full(batch.size, self._initial_logit) if self._initial_logit else None,
-        )
-
-
-class TieredLearner(ExampleLearner):
-    """A per-example learner that adds the logits of a frozen base model to those of the trained model."""
-
-    _model: TieredModel
-
-    def _push_of(self, ready: Ready) -> ExamplePush:
-        batch, dense = ready.prepared.batch, self._shard.pull_dense()
-        examples = super()._push_of(ready)
-        if not batch.size:
-            return examples
-        return replace(
-            examples,
-            logits=self._initial_logit + self._model.base_logits(batch, dense),
-            statistics={**examples.statistics, **self._model.successor(dense)},
         )
 
 
@@ -212,7 +181,6 @@ class LayeredLearner(ExampleLearner):
     """
 
     needs_lookups = True
-    _model: LayeredModel
 
     def _push_of(self, ready: Ready) -> ExamplePush:
         batch, lookups = ready.prepared.batch, ready.lookups
@@ -233,7 +201,7 @@ class LayeredLearner(ExampleLearner):
         return replace(
             self._flat(ready),
             inputs=found.inputs,
-            logits=self._initial_logit + found.layers,
+            logits=found.layers,
             vectors=vectors,
             origin=origin,
             statistics=taught.dense,
@@ -249,11 +217,7 @@ def example_learner(
     compensation: Compensation | None = None,
 ) -> ExampleLearner:
     """Create a per-example learner. Raises WorkerError unless the job has one table and one local shard."""
-    kind = ExampleLearner
-    if isinstance(model, LayeredModel):
-        kind = LayeredLearner
-    elif isinstance(model, TieredModel):
-        kind = TieredLearner
+    kind = LayeredLearner if Pipeline.of(model).is_layered else ExampleLearner
     return kind(layout, client, generation, stages, model, compensation)
 
 

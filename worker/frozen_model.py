@@ -15,7 +15,7 @@ from trilith.ingest.errors import WorkerError
 from trilith.model.assemble import select
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import loss_of
+from trilith.model.pipeline import Pipeline
 from trilith.ps.handle import WeightsShard
 from trilith.ps.weights import FrozenWeights, empty_tables
 
@@ -129,7 +129,7 @@ class FrozenModel:
         lookups = self._lookups.build(batch)
         pulled = self._weights.pull({table: lookup.fids for table, lookup in lookups.items()})
         logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
-        return loss_of(self._model).predictions(logits)
+        return Pipeline.of(self._model).loss.predictions(logits)
 
     def _predict_due(self, batch: Batch) -> FrozenPredictions | None:
         """Predict with the frozen weights on examples that are 1 to 1.5 times `frozen_s` newer than them."""

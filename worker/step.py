@@ -12,9 +12,8 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.loss import loss_of
-from trilith.model.platt import SCALING, scaling_of
-from trilith.model.sample_weights import Scaled, with_scaled_weights
+from trilith.model.pipeline import Pipeline
+from trilith.model.sample_weights import with_scaled_weights
 from trilith.ps.delay import projections
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Batch, Gradients, Lookup
+    from trilith.model.batch import Batch, Lookup
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.ps.messages import Pulled
@@ -180,17 +179,9 @@ def step_of(
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
     does not come from a stream.
     """
-    inputs, loss = Inputs(batch, lookups, rows, dense), loss_of(model)
-    scaled = with_scaled_weights(batch, loss, dense)
-    logits = model.forward(Inputs(scaled.batch, lookups, rows, dense))
-    if not np.isfinite(logits).all():
-        return step_without_outliers(model, inputs, "the model's output is not finite")
-    predictions = loss.predictions(logits)
-    gradients = model.backward(errors_of(scaled.batch, loss, logits, predictions))
-    scaling = scaling_of(model)
-    if scaling is not None:
-        predictions = scaling.scaled(batch, logits, dense[SCALING])
-    return _step(inputs, predictions, gradients, scaled)
+    inputs = Inputs(batch, lookups, rows, dense)
+    step = _step(Pipeline.of(model), inputs)
+    return step or step_without_outliers(model, inputs, "the model's output is not finite")
 
 
 def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> TrainingStep:
@@ -213,40 +204,51 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
         else:
             enough = middle
     step = _step_without(model, inputs, order[:enough])
-    assert step is not None  # noqa: S101  # it was none before, either
+    assert step is not None  # noqa: S101  # the search has already computed this step
     return step
 
 
 def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
     """Compute a step without some rows. Return None if its gradients are still unusable."""
-    dense, loss = inputs.batch.dense.copy(), loss_of(model)
-    dense[left_out] = 0.0
-    scaled = with_scaled_weights(replace(inputs.batch, dense=dense), loss, inputs.dense)
-    logits = model.forward(replace(inputs, batch=scaled.batch))
-    if not np.isfinite(logits).all():
-        return None
-    predictions = loss.predictions(logits)
-    errors = errors_of(scaled.batch, loss, logits, predictions)
-    errors[left_out] = 0.0
-    step = replace(_step(inputs, predictions, model.backward(errors), scaled), spoilers=left_out)
+    numbers = inputs.batch.dense.copy()
+    numbers[left_out] = 0.0
+    inputs = replace(inputs, batch=replace(inputs.batch, dense=numbers))
+    step = _step(Pipeline.of(model), inputs, left_out)
     try:
-        step.check()
+        if step is not None:
+            step.check()
     except NonFiniteGradientError:
         return None
     return step
 
 
-def _step(inputs: Inputs, probabilities: F32, gradients: Gradients, scaled: Scaled) -> TrainingStep:
+def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> TrainingStep | None:
+    """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
+    loss = model.loss
+    batch, histogram, metrics_unit = with_scaled_weights(inputs.batch, loss, inputs.dense)
+    inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
+    logits = model.forward_core(inputs)
+    if not np.isfinite(logits).all():
+        return None
+    predictions = loss.predictions(logits)
+    errors = errors_of(batch, loss, logits, predictions)
+    if left_out is not None:
+        weights = np.ones(batch.size, np.float32) if batch.weights is None else batch.weights.copy()
+        errors[left_out] = weights[left_out] = 0.0
+        inputs = replace(inputs, batch=replace(batch, weights=weights))
+    gradients = model.backward(errors)
+    final, updates = model.finish(logits, inputs)
     return replace(
-        empty_step(inputs.batch),
-        probabilities=probabilities,
+        empty_step(batch),
+        probabilities=predictions if final is logits else loss.predictions(final),
         rows={
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
         },
-        names=names_of(inputs.batch),
-        dense={**gradients.dense, **scaled.update},
-        metrics_unit=scaled.metrics_unit,
+        names=names_of(batch),
+        dense={**gradients.dense, **updates, **histogram},
+        spoilers=left_out,
+        metrics_unit=metrics_unit,
     )
 
 

@@ -1,8 +1,7 @@
-"""Validate a job's calibration section, and wrap its model with Platt scaling."""
+"""Validate a job's calibration section, and resolve its segments."""
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,24 +11,21 @@ from trilith.job.recipe.defaults import Defaults
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import Categorical
 from trilith.model.features.rows import InputRows
-from trilith.model.platt import PlattScaling, scaled
+from trilith.model.platt import PlattScaling
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
-    from trilith.model.model import Model
 
 
-def with_calibration(
-    job: LoadedJob, features: FeatureSpec, make_model: Callable[[], Model], errors: ErrorLocations
-) -> Callable[[], Model]:
-    """Wrap a model factory with calibration, if the job configures it. Raises JobFileError."""
+def calibration_of(
+    job: LoadedJob, features: FeatureSpec, errors: ErrorLocations
+) -> PlattScaling | None:
+    """Return the settings of the calibration stage, if the job has one. Raises JobFileError."""
     section = job.settings.calibration
     if section is None:
-        return make_model
+        return None
     if job.settings.base is not None:
         errors.reject(
             ("calibration",),
@@ -47,7 +43,7 @@ def with_calibration(
             "calibration needs both `by` and `values` to calibrate per segment; set both, or neither",
         )
     if section.by is None:
-        return partial(scaled, make_model, PlattScaling(memory=section.memory))
+        return PlattScaling(memory=section.memory)
     plain = {one.name: one for one in features.features if isinstance(one, Categorical)}
     feature = plain.get(section.by)
     if feature is None:
@@ -66,6 +62,4 @@ def with_calibration(
         )
     if len(fids) < len(section.values):
         errors.reject(("calibration", "values"), "this list has a value twice; remove one")
-    return partial(
-        scaled, make_model, PlattScaling(section.by, tuple(sorted(fids)), section.memory)
-    )
+    return PlattScaling(section.by, tuple(sorted(fids)), section.memory)

@@ -16,8 +16,9 @@ from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
 from trilith.model.models.linear import LINEAR
-from trilith.model.normalised import normalised
-from trilith.model.stacking import Stacking, stacked
+from trilith.model.pipeline import Pipeline
+from trilith.model.stacking import STACKING, Stacking
+from trilith.model.stage import PipelineSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
 
@@ -87,17 +88,17 @@ class Defaults:
         return LOGISTIC if label is None else LOSSES[label.loss]
 
     def model_maker(
-        self, layout: FeatureLayout, statistics: Statistics | None = None
+        self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> Callable[[], Model]:
-        """Return a picklable factory for the job's model. Predictive models get input normalization."""
+        """Return a picklable factory for the job's model. `stages` has each stage's settings, or None."""
+        make_core = partial(self._model.build, heads=self.loss.heads)
         if not self._model.predicts:
-            return partial(self._model.build, layout, self.loss.heads)
+            return partial(make_core, layout)
+        options = {name: one for name, one in stages.items() if one is not None}
         if statistics and self.recipe.stacking.value:
-            stacking = Stacking(layout, statistics, self._model.has_layers, self._shift)
-            return partial(stacked, self.model_maker(stacking.inner_layout), stacking)
-        return partial(
-            _normalised, self._model, layout, self.recipe.initial_bias.value, self.loss, self._shift
-        )
+            options[STACKING] = Stacking(layout, statistics, self._model.has_layers)
+        spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
+        return partial(Pipeline, make_core, spec)
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
         """Return a table's optimizer from the job file, or the default."""
@@ -152,13 +153,3 @@ class Defaults:
         if name == self._by_model().name or name not in OPTIMIZERS:
             return None
         return FtrlProximal(alpha=0.1) if name == FtrlProximal.name else OPTIMIZERS[name]()
-
-
-def _normalised(
-    model: ModelOptions,
-    layout: FeatureLayout,
-    initial_bias: float | None,
-    loss: Loss,
-    shift: float,
-) -> Model:
-    return normalised(model.build(layout, loss.heads), layout, initial_bias, loss, shift)

@@ -49,6 +49,10 @@ class FeatureLayout:
     standardised: tuple[str, ...] = ()
 
     @cached_property
+    def field_names(self) -> tuple[str, ...]:
+        return tuple(one.name for one in self.fields)
+
+    @cached_property
     def spans(self) -> Mapping[str, slice]:
         """The slice of the dense input vector that each numeric feature occupies, by feature name."""
         names = enumerate(self.numbers)

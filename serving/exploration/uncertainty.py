@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import GAINS
 from trilith.serving.exploration.kernels.normal import candidate_deviations
 from trilith.serving.replica.evidence import evidence_of
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Inputs
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.model import Model
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.weights import WeightSource
 
@@ -29,14 +31,12 @@ class Uncertainty(NamedTuple):
     own: F64
 
 
-def own_estimator(model: object) -> Callable[[], tuple[F64, F64]] | None:
-    """Return the uncertainty() method of a model or of a model that it wraps, if there is one.
+def own_estimator(model: Model) -> Callable[[], tuple[F64, F64]] | None:
+    """Return the uncertainty() method of a model's core, if it has one.
 
     The method returns the fields of Uncertainty for the model's last forward pass.
     """
-    while model is not None and not hasattr(model, "uncertainty"):
-        model = getattr(model, "inner", None)
-    return getattr(model, "uncertainty", None)
+    return getattr(Pipeline.of(model).core, "uncertainty", None)
 
 
 def candidates_uncertainty(

@@ -14,15 +14,16 @@ import pyarrow as pa
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn, Inputs
-from trilith.model.candidates import Candidates, forward_candidates
+from trilith.model.candidates import Candidates
 from trilith.model.computed import SUBJECT as COMPUTED
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
 from trilith.model.features.enricher import Examples
 from trilith.model.heads import OneHead
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import Loss, finite_predictions, loss_of
+from trilith.model.loss import Loss, finite_predictions
 from trilith.model.model import prepare_to_serve
+from trilith.model.pipeline import Pipeline
 from trilith.model.platt import log_odds
 from trilith.model.values import shown
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
@@ -96,7 +97,7 @@ class Predictor:
         self.spec = spec
         self.make_model = make_model
         self._clock = clock
-        self._idle: list[tuple[Model, LookupBuilder]] = []
+        self._idle: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.candidates).
         self._is_flat = len(spec.tables) == 1 and not any(one.is_remembered for one in spec.given)
@@ -144,12 +145,12 @@ class Predictor:
             return self._explained(batch, model, lookups, label)
 
     def _explained(
-        self, batch: Batch, model: Model, lookups: LookupBuilder, label: str
+        self, batch: Batch, model: Pipeline, lookups: LookupBuilder, label: str
     ) -> ExplainedPrediction:
         inputs, weights = self.inputs(batch, lookups)
         layout = self.spec.layout
         try:
-            head = OneHead(model, label)
+            head = OneHead(model, model.loss, label)
             found = explain(head, inputs, layout, self.spec.unknown_inputs)
         except ModelError as error:
             raise BadRequestError(str(error)) from error
@@ -225,7 +226,7 @@ class Predictor:
             inputs, weights = self.inputs(batch, lookups)
             logits = model.forward(inputs)
             found = self._prediction(model, logits, inputs, weights)
-            logits = _log_odds(loss_of(model), logits.copy(), found.probabilities)
+            logits = _log_odds(model.loss, logits.copy(), found.probabilities)
             return found, logits, self._uncertainty(model, inputs, weights)
 
     def predict_examples(self, batch: Batch, slates: I64 | None = None) -> Prediction:
@@ -268,14 +269,14 @@ class Predictor:
                 features.numbers,
                 weights.dense,
             )
-            logits = forward_candidates(model, candidates)
+            logits = model.forward_candidates(candidates)
             return self._prediction(model, logits, candidates, weights, wanted, known)
         finally:
             self._idle.append(tools)
 
     def _prediction(
         self,
-        model: Model,
+        model: Pipeline,
         logits: F32,
         inputs: Inputs | Candidates,
         weights: ModelWeights,
@@ -283,7 +284,7 @@ class Predictor:
         known: ServedFeatures | None = None,
     ) -> Prediction:
         """Convert the logits (float32[n] or [n, heads]) of the model's last forward pass to a Prediction."""
-        loss = loss_of(model)
+        loss = model.loss
         found = finite_predictions(loss, logits)
         if found is None:
             raise _not_finite(weights.version)
@@ -312,7 +313,7 @@ class Predictor:
         )
 
     def _uncertainty(
-        self, model: Model, inputs: Inputs | Candidates, weights: ModelWeights
+        self, model: Pipeline, inputs: Inputs | Candidates, weights: ModelWeights
     ) -> Uncertainty | None:
         if (estimate := own_estimator(model)) is not None:
             # The copies outlive the model's scratch memory.
@@ -338,7 +339,7 @@ class Predictor:
         one = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
         with self._tools() as (model, _):
-            prepare_to_serve(model)
+            prepare_to_serve(model.core)
         for kind in (pa.string(), pa.int64()):  # strings and integers use different kernels
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)
@@ -352,7 +353,7 @@ class Predictor:
         return prediction
 
     @contextmanager
-    def _tools(self) -> Iterator[tuple[Model, LookupBuilder]]:
+    def _tools(self) -> Iterator[tuple[Pipeline, LookupBuilder]]:
         """Borrow a model and a lookup builder for exclusive use."""
         tools = self._take_tools()
         try:
@@ -360,11 +361,11 @@ class Predictor:
         finally:
             self._idle.append(tools)
 
-    def _take_tools(self) -> tuple[Model, LookupBuilder]:
+    def _take_tools(self) -> tuple[Pipeline, LookupBuilder]:
         try:
             return self._idle.pop()
         except IndexError:
-            return self.make_model(), LookupBuilder(self.spec.tables)
+            return Pipeline.of(self.make_model()), LookupBuilder(self.spec.tables)
 
 
 def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logits: bool) -> Slate:

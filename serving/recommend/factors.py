@@ -21,7 +21,8 @@ from trilith.model.features.entries import identities
 from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.derived import projection_of
-from trilith.model.platt import ScaledModel
+from trilith.model.pipeline import Pipeline
+from trilith.model.platt import SCALING
 from trilith.model.retrieval_logs import DrawnShares
 
 if TYPE_CHECKING:
@@ -120,9 +121,10 @@ class Factoriser:
     """Computes item and user vectors of size `dim` for retrieval. Not thread-safe."""
 
     def __init__(self, predictor: Predictor) -> None:
-        model, spec = predictor.make_model(), predictor.spec
+        model, spec = Pipeline.of(predictor.make_model()), predictor.spec
         # Skip calibration: it keeps a segment's order, but would scale bias and user vector differently.
-        self._model = model.inner if isinstance(model, ScaledModel) else model
+        model.outputs = [stage for stage in model.outputs if stage.name != SCALING]
+        self._model = model
         self._predictor, self._spec, self._layout = predictor, spec, spec.layout
         self._lookups = LookupBuilder(spec.tables)
         self._lead = model.leading_zeros

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.model.tiers import TieredModel
+from trilith.model.pipeline import Pipeline
 from trilith.ps.net.selection import Selection
 from trilith.ps.store.migration import padded
 from trilith.ps.store.rows import ALL_BUCKETS, in_buckets
@@ -72,16 +72,15 @@ def served_blocks(
     buckets: BucketRange | None = None,
 ) -> Callable[[Block], Block]:
     """Return the function that preprocesses each model update before a replica applies it."""
-    model = None if make_model is None else make_model()
-    tiers = model if isinstance(model, TieredModel) else None
+    offsets = [] if make_model is None else Pipeline.of(make_model()).offsets
     uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
     # A store that is followed may not have been migrated yet.
     widths = {one.name: one.width for spec in specs for one in spec.tables if one.is_state}
     unserved = {one.name for spec in specs for one in spec.tables if not one.is_served}
 
     def served(block: Block) -> Block:
-        if tiers is not None:
-            tiers.prepare({name: delta.weights for name, delta in block.dense.items()})
+        for stage in offsets:
+            stage.preload({name: delta.weights for name, delta in block.dense.items()})
         tables = {
             name: padded(rows, widths.get(name, 0))
             for name, rows in block.tables.items()

@@ -21,9 +21,9 @@ from trilith.ingest.errors import RecordsError
 from trilith.job import load_job
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.model.normalised import Normalised
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import BadRequestError
+from trilith.serving.predict import predictor
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.server.impressions import ImpressionSink
@@ -166,7 +166,7 @@ def test_a_model_with_its_own_uncertainty_explores_by_default(monkeypatch):
     model = new(serve={"recommend": {"item": "item"}}).fit(log())
     assert pickle.loads(pickle.dumps(model)).recommend(CONTEXT).slate is None  # noqa: S301
     own = np.array([0.0] * 9 + [50.0])
-    monkeypatch.setattr(Normalised, "uncertainty", lambda _: (own + 1, own), raising=False)
+    monkeypatch.setattr(predictor, "own_estimator", lambda _: lambda: (own + 1, own))
     assert model.choose(CONTEXT, ITEMS[9::-1], request_id="r").candidates.tolist() == [9]
     assert model.recommend(CONTEXT, 2, request_id="r").deviations.tolist() == [51, 1]
     assert model.similar(3, context=CONTEXT).slate is None

@@ -13,8 +13,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.rpc.tokens import first_of
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.warmup import warm_up
+from trilith.model.pipeline import Pipeline
 from trilith.serving.client import PredictClient
-from trilith.serving.predict import predictor
 from trilith.serving.predict.predictor import Predictor
 
 if TYPE_CHECKING:
@@ -48,14 +48,14 @@ def serving(plan: Plan, **options: Any) -> Iterator[LocalRun]:
 
 
 def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
-    """What models are given from now on to answer with, which grows."""
+    """Return a list that collects every batch that a server scores from now on."""
     responded: list[Batch] = []
     predict_batch = Predictor.predict_batch
 
-    forward_candidates = predictor.forward_candidates
+    forward_candidates = Pipeline.forward_candidates
 
     def record(batch: Batch) -> None:
-        # A server tries its model out while it answers the first requests.
+        # Skip the warm-up, which runs at the same time as the first requests.
         if all(
             frame.f_code.co_name != "warm_up_model"
             for frame, _ in traceback.walk_stack(inspect.currentframe())
@@ -70,6 +70,6 @@ def answered_batches(patch: pytest.MonkeyPatch) -> list[Batch]:
         record(candidates.inputs().batch)
         return forward_candidates(model, candidates)
 
-    patch.setattr(predictor, "forward_candidates", watch_candidates)
+    patch.setattr(Pipeline, "forward_candidates", watch_candidates)
     patch.setattr(Predictor, "predict_batch", watch)
     return responded

@@ -43,7 +43,7 @@ ASKED = {"user_id": 1}, [{"item_id": item} for item in range(9)]
 def test_gradients_are_central_differences(tmp_path) -> None:
     plan = resolve(load_job(shop_job(tmp_path, model=TORCH)))
     model, layout, rng = (
-        plan.make_model().inner,
+        plan.make_model().core,
         plan.examples.features.layout,
         np.random.default_rng(1),
     )

@@ -15,7 +15,8 @@ from tests.faults import tiers
 from tests.faults.killing import begin, read_outcome
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.model.tiers import TieredModel
+from trilith.model.pipeline import Pipeline
+from trilith.model.tiers import BASE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -50,12 +51,12 @@ class SecondAfter:
 
 
 def digest_of(plan: Plan, numbers: tuple[int, int], batches: int) -> str:
-    """Of a run that nobody kills, and whose base is replaced after so many batches."""
-    make_layer, layout, bases = plan.make_model.args  # type: ignore[attr-defined]
-    chosen = SecondAfter(bases, numbers, batches)
+    """Return the digest of an uninterrupted run that switches its base model after this many batches."""
+    make_core, spec = plan.make_model.args  # type: ignore[attr-defined]
+    chosen = SecondAfter(spec.options[BASE], numbers, batches)
 
     def make_model() -> Model:
-        return TieredModel(make_layer(), layout, chosen)
+        return Pipeline(make_core, replace(spec, options={BASE: chosen}))
 
     plan = replace(plan, make_model=make_model, fit_model=None, store=None)
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
+from tests.model.pipelines import pipeline_of
 from trilith.model.candidates import Candidates, forward_candidates
 from trilith.model.features import Categorical, FeatureSpec, Numeric
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -58,7 +58,7 @@ def some_candidates(model: Model, size: int, shared: int, seed: int) -> Candidat
     ],
 )
 def test_logits_of_candidates_are_those_of_a_batch(kind: str, options: dict[str, object]) -> None:
-    model = normalised(build_model(kind, LAYOUT, options), LAYOUT, None)
+    model = pipeline_of(build_model(kind, LAYOUT, options), LAYOUT, None)
     for seed, size in enumerate((1, 2, 6, 7, 1_000, 3)):
         for shared in (0, 2, FIELDS):
             candidates = some_candidates(model, size, shared, seed)

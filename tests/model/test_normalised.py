@@ -9,10 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.model.pipelines import pipeline_of
 from trilith.model.batch import Batch, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.models import build_model
-from trilith.model.normalised import QUANTILES, Normalised, Normaliser
+from trilith.model.normalised import QUANTILES, Normaliser
+from trilith.model.stage import PipelineSpec
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
 
@@ -26,14 +28,15 @@ LAYOUT = FeatureLayout((), ("x", "raw"), ("x",))
 
 def learned(batches: list[F32], layout: FeatureLayout = LAYOUT) -> tuple[Normaliser, DenseStore]:
     """A normaliser, and the variables after these batches (float32[n, k] each)."""
-    normaliser = Normaliser(layout)
+    normaliser = Normaliser(PipelineSpec(layout))
     specs = [
         DenseSpec(name, shape.shape, shape.optimizer or AdaGrad())
         for name, shape in normaliser.dense_shapes().items()
     ]
     store = DenseStore(specs, seed=1)
     for batch in batches:
-        gradient = normaliser.gradient(batch)
+        gradient = {}
+        normaliser.apply(batch, store.values(), gradient)
         store.check(gradient)
         store.apply(gradient)
     return normaliser, store
@@ -43,7 +46,7 @@ def scores_of(x: F64, batch_size: int = 64) -> F64:
     """The scores of a column once it has been seen in batches."""
     dense = np.stack([x, x], axis=1).astype(np.float32)
     normaliser, store = learned(np.split(dense, range(batch_size, len(dense), batch_size)))
-    return normaliser.scores(dense, store.values()[QUANTILES], {})[:, 0].astype(np.float64)
+    return normaliser.apply(dense, store.values(), None)[:, 0].astype(np.float64)
 
 
 def normal(seed: int = 1, n: int = 20_000) -> F64:
@@ -60,7 +63,7 @@ def normal(seed: int = 1, n: int = 20_000) -> F64:
     ],
     ids=["shifted", "log-normal", "timestamps", "tiny"],
 )
-def test_what_grows_with_a_normal_number_scores_as_that_number(
+def test_a_monotonic_function_of_a_normal_variable_gets_its_z_score(
     made: Callable[[F64], F64],
 ) -> None:
     z = normal()
@@ -105,7 +108,7 @@ def test_a_column_without_quantiles_is_scored_by_its_own_batch() -> None:
     absent = np.full(256, np.nan)
     normaliser, store = learned([np.stack([z, absent, absent], axis=1).astype(np.float32)], layout)
     batch = np.stack([z + 100, z + 100, absent], axis=1).astype(np.float32)
-    found = normaliser.scores(batch, store.values()[QUANTILES], normaliser.gradient(batch))
+    found = normaliser.apply(batch, store.values(), {})
     assert (found[:, 0] > 2.3).all()
     assert np.corrcoef(found[:, 1], z)[0, 1] > 0.99
     assert not found[:, 2].any()
@@ -117,7 +120,7 @@ def test_a_missing_number_is_in_the_middle_and_teaches_nothing() -> None:
     gaps = dense.copy()
     gaps[::2, 0] = np.nan
     normaliser, store = learned([gaps])
-    found = normaliser.scores(gaps, store.values()[QUANTILES], {})
+    found = normaliser.apply(gaps, store.values(), None)
     assert (found[::2, 0] == 0).all()
     _, other = learned([dense[1::2]])
     np.testing.assert_array_equal(store.values()[QUANTILES], other.values()[QUANTILES])
@@ -126,12 +129,12 @@ def test_a_missing_number_is_in_the_middle_and_teaches_nothing() -> None:
 def test_other_columns_stay_as_they_are() -> None:
     dense = np.ones((10, 2), np.float32) * 7
     normaliser, store = learned([dense])
-    assert (normaliser.scores(dense, store.values()[QUANTILES], {})[:, 1] == 7).all()
+    assert (normaliser.apply(dense, store.values(), None)[:, 1] == 7).all()
 
 
-def test_predicting_is_learning_without_the_labels() -> None:
+def test_training_and_inference_give_the_same_logits() -> None:
     """The same numbers and variables give the same logits, to the bit."""
-    model = Normalised(build_model("logistic", LAYOUT, {}), LAYOUT, None)
+    model = pipeline_of(build_model("logistic", LAYOUT, {}), LAYOUT, None)
     _, store = learned([normal(4, 200).reshape(100, 2).astype(np.float32)])
     dense = {
         **store.values(),
@@ -148,10 +151,10 @@ def test_predicting_is_learning_without_the_labels() -> None:
     assert learning.tobytes() == serving.tobytes()
 
 
-def test_the_bias_starts_at_the_rate_seen_or_where_it_is_told_to() -> None:
+def test_the_bias_starts_at_the_base_rate_or_at_the_initial_bias() -> None:
     x = np.zeros((1, 2), np.float32)
     dense = {"linear": np.zeros(3, np.float32), BASE_RATE: np.array([1e4, 0.002], np.float32)}
     inputs = Inputs(Batch(1, {}, x, np.zeros(1, np.int64)), {}, {}, dense)
     for reported, expected in ((None, np.log(0.002 / 0.998)), (-3.0, -3.0)):
-        model = Normalised(build_model("logistic", LAYOUT, {}), LAYOUT, reported)
+        model = pipeline_of(build_model("logistic", LAYOUT, {}), LAYOUT, reported)
         assert model.forward(inputs)[0] == pytest.approx(expected, rel=1e-4)

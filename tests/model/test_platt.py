@@ -5,13 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from tests.model.pipelines import pipeline_of
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.candidates import Candidates
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
-from trilith.model.platt import SCALING, PlattScaling, scaled
+from trilith.model.platt import SCALING, PlattScaling
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.shard_spec import ShardSpec
@@ -31,8 +32,8 @@ def batch_of(devices: list[int], labels: np.ndarray | None = None) -> Batch:
     return Batch(size, columns, np.zeros((size, 0), np.float32), np.zeros(size, np.int64), labels)
 
 
-def test_segments_that_stay_go_on_where_others_are_chosen() -> None:
-    """By their value: not by their number, which changes."""
+def test_a_segment_keeps_its_state_when_other_segments_change() -> None:
+    """Segments are matched by value, because their indexes change."""
 
     def shard(*fids: int) -> ShardSpec:
         shape = PlattScaling("device", fids).dense_shape()
@@ -49,8 +50,8 @@ def test_segments_that_stay_go_on_where_others_are_chosen() -> None:
 
 
 @pytest.mark.parametrize("sampling", [None, NegativeSampling(0.2)])
-def test_each_segment_is_put_right(sampling: NegativeSampling | None) -> None:
-    """An offset and a slope of its own, from what came of predictions; of the negatives, a share is enough."""
+def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
+    """Each segment learns its own offset and slope, also if negatives are sampled."""
     rng = np.random.default_rng(1)
     shape = SCALING_BY_DEVICE.dense_shape()
     assert shape.optimizer is not None
@@ -92,9 +93,11 @@ def test_each_segment_is_put_right(sampling: NegativeSampling | None) -> None:
 
 @pytest.mark.parametrize("devices", [[PHONE] * 3, [PHONE, WEB, OTHER]])
 def test_candidates_are_scaled_as_examples_are(devices: list[int]) -> None:
-    """Whether they share their segment or not."""
+    """The candidates either share one segment or have different ones."""
     rng = np.random.default_rng(2)
-    model = scaled(lambda: build_model("logistic", SPEC.layout, {}), SCALING_BY_DEVICE)
+    model = pipeline_of(
+        build_model("logistic", SPEC.layout, {}), SPEC.layout, 0.0, platt_scaling=SCALING_BY_DEVICE
+    )
     dense = {
         name: rng.normal(size=shape.shape).astype(np.float32)
         for name, shape in model.dense_shapes().items()

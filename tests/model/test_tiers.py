@@ -1,4 +1,4 @@
-"""A model over a frozen one: both logits count, one model learns, and a variable says over which base."""
+"""A model adds its logits to those of a frozen base model, whose version a dense variable stores."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.model.cases import LAYOUTS, case
+from tests.model.pipelines import pipeline_of
 from trilith.model.explanation import explain
 from trilith.model.features import FeatureLayout
-from trilith.model.tiers import BASE, TieredModel, base_update, number_of
+from trilith.model.tiers import BASE, base_update, number_of
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers import RunningMean
 
@@ -24,7 +25,7 @@ WEIGHTS = {FIRST: 0.25, SECOND: -3.0}
 
 @dataclass(frozen=True)
 class Ones:
-    """A base that knows a single field: its number decides what an even id is worth."""
+    """A base model with one field. The logit of an even ID depends on the version."""
 
     number: int
     layout: FeatureLayout
@@ -36,20 +37,20 @@ class Ones:
 
 
 class SomeBases:
-    """The newest is the last of `at_hand`."""
+    """Versions of a base model. The last one in `loaded` is the newest."""
 
     def __init__(self, layout: FeatureLayout) -> None:
-        self.at_hand = [FIRST]
+        self.loaded = [FIRST]
         self._layout = FeatureLayout(layout.fields[:1])
 
     def base(self, number: int) -> Ones:
-        return Ones(number or self.at_hand[-1], self._layout)
+        return Ones(number or self.loaded[-1], self._layout)
 
     def newest(self) -> int:
-        return self.at_hand[-1]
+        return self.loaded[-1]
 
 
-def test_the_variable_names_any_base_whatever_it_named_before() -> None:
+def test_an_update_replaces_the_stored_version_exactly() -> None:
     store = DenseStore([DenseSpec(BASE, (4,), RunningMean(group=4, horizon=1.0))], seed=1)
     assert number_of(store.values()[BASE]) == 0
     rng = np.random.default_rng(5)
@@ -58,10 +59,10 @@ def test_the_variable_names_any_base_whatever_it_named_before() -> None:
         assert number_of(store.values()[BASE]) == number
 
 
-def test_logits_add_up_and_the_next_base_is_named_by_a_push() -> None:
+def test_logits_add_up_and_a_push_switches_to_a_newer_base_model() -> None:
     built, inputs, _ = case("logistic", "single", size=50)
     bases = SomeBases(LAYOUTS["single"])
-    tiers = TieredModel(built, LAYOUTS["single"], bases)
+    tiers = pipeline_of(built, LAYOUTS["single"], 0.0, base=bases)
     alone = built.forward(inputs).copy()
     dense = {**inputs.dense, BASE: np.zeros(4, np.float32)}
     even = inputs.batch.columns["a"].fids % np.uint64(2) == 0
@@ -70,7 +71,7 @@ def test_logits_add_up_and_the_next_base_is_named_by_a_push() -> None:
         (FIRST, SECOND, FIRST),
         (SECOND, SECOND, SECOND),
     ):
-        bases.at_hand.append(newest)
+        bases.loaded.append(newest)
         dense[BASE] = np.concatenate([[1], base_update(at)[1:]]).astype(np.float32)
         found = tiers.forward(replace(inputs, dense=dense))
         np.testing.assert_array_equal(found, alone + even * np.float32(WEIGHTS[expected]))
@@ -78,11 +79,11 @@ def test_logits_add_up_and_the_next_base_is_named_by_a_push() -> None:
         assert (None if named is None else number_of(named)) == (None if at == newest else newest)
 
 
-def test_an_explanation_has_what_the_base_says_of_each_feature() -> None:
+def test_an_explanation_includes_the_base_models_contributions() -> None:
     built, inputs, _ = case("logistic", "single", size=1)
     inputs.batch.columns["a"].fids[0] &= np.uint64(2**64 - 2)
     layout = LAYOUTS["single"]
-    tiers = TieredModel(built, layout, SomeBases(layout))
+    tiers = pipeline_of(built, layout, 0.0, base=SomeBases(layout))
     nothing = np.zeros(layout.dense_width, np.float32)
     alone = explain(built, inputs, layout, nothing)
     dense = {**inputs.dense, BASE: np.zeros(4, np.float32)}

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records
 from trilith.base.clock import ManualClock
 from trilith.model.heads import Head, HeadsLoss
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
@@ -38,7 +38,7 @@ def learned(heads: tuple[Head, ...], labels: F32, experts: int | None = None) ->
     layout = FEATURES.layout
     options = {"dim": 4, "hidden": (8,), "experts": experts}
     names = [head.name for head in heads]
-    model = normalised(
+    model = pipeline_of(
         build_model("deepfm", layout, options, names), layout, None, HeadsLoss(heads)
     )
     dense = [

@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
@@ -30,7 +30,7 @@ FIRST, NEXT = prepared(records(0, 60), records(60, 120))
 
 def learner_of(kind: str, seed: int = 3) -> tuple[ExampleLearner, Shard]:
     """A learner by example of a model, and the shard that it fills."""
-    model = normalised(build_model(kind, FEATURES.layout, OPTIONS[kind]), FEATURES.layout, None)
+    model = pipeline_of(build_model(kind, FEATURES.layout, OPTIONS[kind]), FEATURES.layout, None)
     dense = [
         DenseSpec(name, shape.shape, shape.optimizer or AdaGrad(0.05, 1e-8), shape.init_scale)
         for name, shape in model.dense_shapes().items()

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from tests.model.pipelines import pipeline_of
 from tests.worker.learning import learn
 from trilith.base.clock import ManualClock
 from trilith.model.assemble import ExampleSpec
@@ -16,7 +17,6 @@ from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
@@ -57,7 +57,7 @@ def with_fake_negatives(seed: int) -> MicroBatch:
 def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
     """What is predicted of each item, on the average over the latter half of the stream."""
     layout = FEATURES.layout
-    model = normalised(build_model("logistic", layout), layout, None, LOSSES[loss])
+    model = pipeline_of(build_model("logistic", layout), layout, None, LOSSES[loss])
     dense = [
         DenseSpec(name, shape.shape, shape.optimizer or AdaGrad())
         for name, shape in model.dense_shapes().items()

@@ -9,12 +9,12 @@ import pytest
 
 from experiments.online_model import OnlineModel
 from experiments.streams import synthetic
+from tests.model.pipelines import pipeline_of
 from trilith.ingest.sources.synthetic import ClickEffects, ClickStreamSpec
 from trilith.model.batch import Batch, Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.features import FeatureLayout
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 
 FEATURES = ["user_id", "item_id", "user_segment", "device", "item_category", "position"]
 RECORDS, BATCH = 20_000, 1_000
@@ -40,7 +40,7 @@ def test_a_young_model_predicts_the_true_click_rate(kind, keep):
 
 def test_no_prediction_of_the_first_batch_depends_on_its_own_or_a_later_label():
     layout = FeatureLayout((), (), ())
-    model = normalised(build_model("logistic", layout, {}), layout, None)
+    model = pipeline_of(build_model("logistic", layout, {}), layout, None)
     dense = {name: np.zeros(one.shape, np.float32) for name, one in model.dense_shapes().items()}
     sampling = NegativeSampling(0.1, "weight")
     labels = np.array([0, 1, 0, 1], np.float32)

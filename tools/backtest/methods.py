@@ -12,7 +12,7 @@ from trilith.ingest.arrow import arrow_array
 from trilith.model.assemble import select
 from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
-from trilith.model.loss import loss_of
+from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard import Shard
 from trilith.tools.backtest.replay import first_label
@@ -104,7 +104,7 @@ class WarmStart:
         fids = {table: lookup.fids for table, lookup in lookups.items()}
         pulled = self._client.begin_pull(fids, dense=True).result()
         logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
-        return first_label(loss_of(self._model).predictions(logits))
+        return first_label(Pipeline.of(self._model).loss.predictions(logits))
 
     def _reset(self) -> None:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.model.model import LayeredModel
+from trilith.model.pipeline import Pipeline
 from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import learn_here
 from trilith.tools.compare.shared_batches import SharedTrialStream
@@ -158,4 +158,4 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 def _looks_up(plan: Plan) -> bool:
     """Return whether a job looks up embeddings once per batch, not per example. This only affects speed."""
     per_example = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
-    return not per_example or isinstance(plan.make_model(), LayeredModel)
+    return not per_example or Pipeline.of(plan.make_model()).is_layered

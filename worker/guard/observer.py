@@ -8,10 +8,7 @@ import numpy as np
 
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.model import BUFFER
-from trilith.model.normalised import QUANTILES
-from trilith.model.platt import SCALING
-from trilith.model.stacking import STACKING
-from trilith.model.tiers import BASE
+from trilith.model.pipeline import STAGES
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.guard.observation import (
     BUCKETS,
@@ -43,7 +40,7 @@ _TO_BUCKET, _TO_MARK = np.uint64(64 - 6), np.uint64(64 - 20)
 _IDENTITY, _NO_IDENTITY = np.uint64(IDENTITY_MASK), np.uint64(MISSING_IDENTITY)
 _LEAST_PROBABILITY = 1e-7
 # These pushed values are stream statistics rather than gradients. Label statistics are named by their loss.
-_STATISTICS, _OF_LABELS = (QUANTILES, BASE_RATE, BASE, SCALING, STACKING), "labels."
+_STATISTICS, _OF_LABELS = (BASE_RATE, *(stage.name for stage in STAGES)), "labels."
 
 
 class _Sample(NamedTuple):

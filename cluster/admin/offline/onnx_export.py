@@ -24,7 +24,7 @@ from trilith.job.recipe.recommender import reject_recommender
 from trilith.model.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
-from trilith.model.loss import loss_of
+from trilith.model.pipeline import Pipeline
 from trilith.ps.admission import AdmitAll
 from trilith.serving.sharded.part import NO_BUCKETS
 
@@ -46,11 +46,11 @@ def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, b
         stored = read_model(
             plan, location, manifest, SystemClock(), lambda _: None, buckets=NO_BUCKETS
         )
-        plan, model = stored.plan, stored.plan.make_model()
+        plan, model = stored.plan, Pipeline.of(stored.plan.make_model())
         given = GraphInputs.of(
             plan.examples.features.layout, model.row_width, stored.replica.read({}).dense
         )
-        found = loss_of(model).graph(given.through(model))
+        found = model.loss.graph(model.graph(given))
         graph = found.graph.serialized("predictions", found, len(plan.examples.answers))
     except (JobFileError, ModelError) as error:
         raise SpecError(str(error)) from error

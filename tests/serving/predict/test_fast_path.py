@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.model.pipelines import pipeline_of
 from tests.model.ratio import Ratio
 from tests.serving.world import MODEL, NOW_US, SEED
 from trilith.base.clock import ManualClock
@@ -23,7 +24,6 @@ from trilith.model.features import (
     Numeric,
 )
 from trilith.model.models import build_model
-from trilith.model.normalised import normalised
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
@@ -87,7 +87,7 @@ class Ways:
 
 def _ways(kind: str) -> Ways:
     def make_model() -> Model:
-        return normalised(build_model(kind, SPEC.layout, MODELS[kind]), SPEC.layout, None)
+        return pipeline_of(build_model(kind, SPEC.layout, MODELS[kind]), SPEC.layout, None)
 
     model, rng = make_model(), np.random.default_rng(1)
     start = Initializer("normal", 0.1, model.leading_zeros)

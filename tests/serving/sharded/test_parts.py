@@ -11,12 +11,12 @@ import grpc
 import numpy as np
 import pytest
 
+from tests.model.pipelines import pipeline_of
 from tests.serving.parts import FM, SHARDS, PartChild, PartedModel, PartServers, apply
 from tests.serving.world import DEADLINE_S, NOW_US, SPEC, TABLE, wait_until_used
 from trilith.base.clock import ManualClock
 from trilith.model.heads import Head, HeadsLoss
 from trilith.model.models.registry import build_model
-from trilith.model.normalised import normalised
 from trilith.model.torch_adapter import TorchModel
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
@@ -61,7 +61,7 @@ def _of_two_labels(experts: int | None = None) -> Model:
     heads = Head("click"), Head("buy")
     options = {"dim": 4, "hidden": [8], "experts": experts}
     model = build_model("deepfm", SPEC.layout, options, [head.name for head in heads])
-    return normalised(model, SPEC.layout, 0.0, HeadsLoss(heads))
+    return pipeline_of(model, SPEC.layout, 0.0, HeadsLoss(heads))
 
 
 KINDS: dict[str, Callable[[], Model]] = {

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.model.pipelines import pipeline_of
 from tests.worker.learning import EXAMPLES, prepared, ready, records
 from tests.worker.streams import ListSource
 from trilith.base.clock import ManualClock
@@ -20,7 +21,6 @@ from trilith.model.batch import Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
-from trilith.model.normalised import normalised
 from trilith.worker.stream.micro_batch import joined
 from trilith.worker.stream.negatives import keys_of_rows
 from trilith.worker.stream.preparation import prepare
@@ -71,7 +71,7 @@ def test_a_record_is_kept_or_left_out_whatever_batch_it_comes_in(
 def test_what_is_served_is_corrected_and_what_is_learned_is_not() -> None:
     sampling = NegativeSampling(RATE, "log_odds")
     layout = EXAMPLES.features.layout
-    model = normalised(
+    model = pipeline_of(
         build_model("logistic", layout, {}), layout, initial_bias=-1.0, shift=sampling.shift
     )
     one = ready(prepared(records(0, 40))[0])

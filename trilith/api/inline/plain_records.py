@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.model.batch import Batch
-from trilith.model.candidates import Candidates, forward_candidates
+from trilith.model.candidates import Candidates
 from trilith.model.features.categorical import Categorical
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.fids import IDENTITY_BITS, identity_of
@@ -23,8 +23,7 @@ from trilith.model.flatten import Flat
 from trilith.model.labels import LARGEST_LABEL, LabelSpec
 from trilith.model.loss import finite_predictions
 from trilith.model.missing import USUAL_MISSING
-from trilith.model.normalised import QUANTILES, Normaliser
-from trilith.model.platt import scaling_of
+from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import Kalman
 from trilith.ps.stream import Span
 from trilith.worker.example_learners import ExampleLearner
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.api.inline.engine import InlineEngine
+    from trilith.base.arrays import F32
     from trilith.ps.example_push import ShardSteps
     from trilith.worker.learners import Learner
 
@@ -48,25 +48,29 @@ class PlainRecords:
         self._ids = [(one.columns[0], one.slot << IDENTITY_BITS) for one in features.with_fids]
         self._numbers = [one.columns[0] for one in features.dense]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
-        self._shard, self._model = engine.shards[0], engine.plan.make_model()
-        self._normaliser = Normaliser(features.layout)
+        self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
+        # Views of the input stages' variables, which are valid until finish().
+        self._dense: Mapping[str, F32] = {}
+        self._variables = [name for one in self._model.inputs for name in one.dense_shapes()]
         self._fids = np.zeros(len(self._ids), np.uint64)
         dense, labels = np.zeros((1, len(self._numbers)), np.float32), np.zeros(1, np.float32)
         spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
         self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
-        self._example = replace(learner.examples_of(self._batch, flat), inputs=dense.copy())
+        inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
+        example = learner.examples_of(self._batch, flat)
+        self._example = replace(example, inputs=inputs.copy(), logits=offsets)
         self._steps: ShardSteps | None = None
 
     @classmethod
     def of(cls, engine: InlineEngine, learner: Learner) -> PlainRecords | None:
         """Return the fast path for an engine, or None if its model needs the general path."""
         plan, examples = engine.plan, engine.plan.examples
-        features, label = examples.features, examples.label
+        features, label, model = examples.features, examples.label, Pipeline.of(plan.make_model())
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.enrichers, features.held),
-            *(features.slate_columns, plan.train.unique, scaling_of(plan.make_model())),
+            *(features.slate_columns, plan.train.unique, model.offsets, model.outputs),
         )
         is_plain = (
             not any(extras)
@@ -83,7 +87,7 @@ class PlainRecords:
         )
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
             return None
-        # Its subclasses add the logits of other models.
+        # The subclass for models with layers needs whole batches.
         return cls(engine, learner, label) if type(learner) is ExampleLearner else None
 
     def predict(self, record: Mapping[str, Any]) -> float | None:
@@ -92,7 +96,7 @@ class PlainRecords:
             return None
         steps = self._steps or self._begin()
         if self._numbers:
-            self._normalize(steps, {})
+            self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
         found = steps.predict()
         return self._predict_as_served() if found is None else found
 
@@ -107,9 +111,9 @@ class PlainRecords:
         steps = self._steps or self._begin()
         if not self._numbers:
             return steps.learn(event_ts_us)
-        quantiles = self._normaliser.gradient(self._batch.dense)
-        self._normalize(steps, quantiles)
-        return steps.learn(event_ts_us, quantiles)
+        updates: dict[str, F32] = {}
+        self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
+        return steps.learn(event_ts_us, updates)
 
     def finish(self, span: Span) -> None:
         """Advance the shard's stream offset past the records trained on since the last call."""
@@ -119,6 +123,7 @@ class PlainRecords:
 
     def _begin(self) -> ShardSteps:
         self._steps = self._shard.steps(self._example)
+        self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
         return self._steps
 
     def _read(self, record: Mapping[str, Any]) -> bool:
@@ -136,14 +141,10 @@ class PlainRecords:
             self._batch.dense[0, at] = number
         return True
 
-    def _normalize(self, steps: ShardSteps, own: Mapping[str, Any]) -> None:
-        known = steps.dense_weights(QUANTILES)
-        self._example.inputs[:] = self._normaliser.scores(self._batch.dense, known, own)
-
     def _predict_as_served(self) -> float | None:
         """Predict with the initial weights for IDs that have no row, as a server does."""
         fids, each = self._fids, np.arange(len(self._fids))
         rows, dense = self._shard.table(self._example.table).pull(fids), self._shard.pull_dense()
         given = Candidates(self._layout, 1, each, 0, each, fids, rows, self._batch.dense, dense)
-        found = finite_predictions(self._loss, forward_candidates(self._model, given))
+        found = finite_predictions(self._loss, self._model.forward_candidates(given))
         return None if found is None else float(found[0])

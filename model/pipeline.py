@@ -1,0 +1,225 @@
+"""A job's whole model, as training, serving, explanations and the ONNX export run it (ADR 0117).
+
+numeric inputs -> input stages -> core -> base rate -> offset stages -> output stages -> logits
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from trilith.model.batch import Gradients, Inputs
+from trilith.model.candidates import forward_candidates
+from trilith.model.features import FeatureLayout
+from trilith.model.model import LayeredModel
+from trilith.model.models.linear import LINEAR
+from trilith.model.normalised import BaseRate, Normaliser
+from trilith.model.platt import CalibrationStage
+from trilith.model.scratch import SavedForward
+from trilith.model.stacking import StackingStage, StatisticsFilter
+from trilith.model.stage import InputStage, OffsetStage, OutputStage, PipelineSpec, Stage
+from trilith.model.tiers import BaseModelStage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Mapping, Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch
+    from trilith.model.candidates import Candidates
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.model.model import DenseShape, Layered, Model
+
+# All stages, in the order in which they run.
+STAGES: list[type[Stage]] = [
+    StatisticsFilter,
+    Normaliser,
+    BaseModelStage,
+    StackingStage,
+    CalibrationStage,
+]
+
+
+class Pipeline:
+    """A core model and its stages. It implements Model, and is not thread-safe.
+
+    Inference calls forward() or forward_candidates(). Batch training calls forward_core(), backward() and
+    finish(). Per-example training runs its kernel between prepare_examples() and finish().
+    """
+
+    def __init__(
+        self,
+        make_core: Callable[[FeatureLayout], Model],
+        spec: PipelineSpec,
+        kinds: Sequence[type[Stage]] = STAGES,
+    ) -> None:
+        """Build the stages that `spec` uses, and a core for the inputs that they produce."""
+        self.spec, self.loss = spec, spec.loss
+        self.inputs: list[InputStage] = []
+        self.offsets: list[OffsetStage] = []
+        self.outputs: list[OutputStage] = []
+        layout = spec.layout
+        for kind in (kind for kind in kinds if kind.is_used(spec)):
+            if issubclass(kind, InputStage):
+                self.inputs.append(kind(replace(spec, layout=layout)))
+                layout = self.inputs[-1].layout
+            elif issubclass(kind, OffsetStage):
+                self.offsets.append(kind(spec))
+            elif issubclass(kind, OutputStage):
+                self.outputs.append(kind(spec))
+        self.core, self.core_layout = make_core(layout), layout
+        self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
+        unweighted = [name for stage in self.inputs for name in stage.unweighted]
+        self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
+        self._base_rate = BaseRate(spec.loss, spec.initial_bias)
+        self._shift = np.float32(spec.shift)
+        self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()
+
+    @classmethod
+    def of(cls, model: Model) -> Pipeline:
+        """Return the model if it is a pipeline, or else a pipeline that has only this core."""
+        if isinstance(model, Pipeline):
+            return model
+        return cls(lambda _: model, PipelineSpec(FeatureLayout(()), initial_bias=0.0), ())
+
+    @property
+    def is_layered(self) -> bool:
+        """Whether the core supports forward_layered() and backward_layers()."""
+        return isinstance(self.core, LayeredModel)
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]
+        parts += [*self.offsets, *self.outputs]
+        return {name: shape for part in parts for name, shape in part.dense_shapes().items()}
+
+    def prepare(
+        self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None = None
+    ) -> F32:
+        """Return the core's numeric inputs. In training, add the input stages' updates to `updates`."""
+        for stage in self.inputs:
+            numbers = stage.apply(numbers, dense, updates)
+        return numbers
+
+    def finish(
+        self, logits: F32, inputs: Inputs, updated: Container[str] = ()
+    ) -> tuple[F32, dict[str, F32]]:
+        """Return a training batch's final logits, and the updates of the output stages.
+
+        updated: The variables that already have their update for this batch.
+        """
+        updates: dict[str, F32] = {}
+        for stage in self.outputs:
+            if stage.variable not in updated:
+                updates |= stage.update(logits, inputs.batch, inputs.dense)
+            logits = stage.apply(logits, inputs)
+        return logits, updates
+
+    def forward(self, inputs: Inputs) -> F32:
+        logits = self.forward_core(inputs)
+        for stage in self.outputs:
+            logits = stage.apply(logits, inputs)
+        return logits
+
+    def forward_candidates(self, candidates: Candidates) -> F32:
+        dense = candidates.dense
+        prepared = candidates.with_numbers(self.prepare(candidates.numbers, dense))
+        logits = self._base_rate.logits(forward_candidates(self.core, prepared), dense)
+        if self._shift:
+            logits += self._shift
+        for offset in self.offsets:
+            logits += offset.offsets(candidates.inputs().batch, dense)
+        for stage in self.outputs:
+            logits = stage.apply(logits, candidates)
+        return logits
+
+    def graph(self, given: GraphInputs) -> Value:
+        numbers = given.numbers
+        for transform in self.inputs:
+            numbers = transform.graph(numbers, given.dense)
+        scores = given._replace(numbers=numbers).through(self.core)
+        logits = self._base_rate.graph(scores, given.dense) + self._shift
+        for offset in self.offsets:
+            logits += offset.graph(given)
+        for stage in self.outputs:
+            logits = stage.graph(logits, given)
+        return logits
+
+    def forward_core(self, inputs: Inputs) -> F32:
+        """Return the logits before the output stages. The core trains on their errors."""
+        updates: dict[str, F32] = {}
+        scores = self.core.forward(self._core_inputs(inputs, updates))
+        logits = self._base_rate.batch_logits(scores, inputs)
+        if self._shift and not inputs.has_labels:
+            logits += self._shift
+        for stage in self.offsets:
+            logits += stage.offsets(inputs.batch, inputs.dense)
+        self._pending.put(inputs, (logits, updates))
+        return logits
+
+    def backward(self, dlogits: F32) -> Gradients:
+        """Return the gradients for the errors of forward_core(), with all updates except those of finish()."""
+        inputs, (logits, updates) = self._pending.take()
+        found = self.core.backward(self._base_rate.by_score(dlogits, inputs.dense))
+        if len(self._unweighted):
+            found.dense[LINEAR][1 + self._unweighted] = 0
+        updates |= self._base_rate.update(logits, inputs)
+        for stage in self.offsets:
+            updates |= stage.update(inputs.dense)
+        return Gradients(found.rows, {**found.dense, **updates})
+
+    def prepare_examples(
+        self, batch: Batch, dense: Mapping[str, F32]
+    ) -> tuple[F32, F32 | None, dict[str, F32]]:
+        """Return the numeric inputs and logit offsets for the per-example kernel, and the stages' updates.
+
+        The kernel adds and updates the base rate itself.
+        """
+        updates: dict[str, F32] = {}
+        numbers = self._for_linear(self.prepare(batch.dense, dense, updates))
+        if not batch.size or not (self.offsets or self._base_rate.fixed):
+            return numbers, None, updates
+        return numbers, self._base_rate.fixed + self._offsets(batch, dense, updates), updates
+
+    def forward_layered(self, inputs: Inputs) -> Layered:
+        """Do the work of prepare_examples() for a core with layers. `layers` includes the offsets."""
+        updates: dict[str, F32] = {}
+        found = cast("LayeredModel", self.core).forward_layered(self._core_inputs(inputs, updates))
+        offsets = self._offsets(inputs.batch, inputs.dense, updates)
+        logits = self._base_rate.batch_logits(found.logits, inputs) + offsets
+        self._pending.put(inputs, (logits, updates))
+        layers = self._base_rate.fixed + found.layers + offsets
+        return found._replace(logits=logits, layers=layers, inputs=self._for_linear(found.inputs))
+
+    def backward_layers(self, dlogits: F32) -> Gradients:
+        """Return the gradients of the core's layers, with the updates that need no per-example logits."""
+        inputs, (logits, updates) = self._pending.take()
+        dscores = self._base_rate.by_score(dlogits, inputs.dense)
+        found = cast("LayeredModel", self.core).backward_layers(dscores)
+        if (
+            self.outputs
+            and self.outputs[0].prefers_batch_logits
+            and inputs.batch.served is not None
+        ):
+            updates |= self.outputs[0].update(logits, inputs.batch, inputs.dense)
+        return Gradients(found.rows, {**found.dense, **updates})
+
+    def _core_inputs(self, inputs: Inputs, updates: dict[str, F32]) -> Inputs:
+        batch = inputs.batch
+        numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
+        if numbers is batch.dense:
+            return inputs
+        return Inputs(replace(batch, dense=numbers), inputs.lookups, inputs.rows, inputs.dense)
+
+    def _for_linear(self, numbers: F32) -> F32:
+        """Zero the prepared inputs that have no linear weight, in place."""
+        if len(self._unweighted):
+            numbers[:, self._unweighted] = 0
+        return numbers
+
+    def _offsets(self, batch: Batch, dense: Mapping[str, F32], updates: dict[str, F32]) -> F32:
+        total = np.zeros(batch.size, np.float32)
+        for stage in self.offsets:
+            total += stage.offsets(batch, dense)
+            updates |= stage.update(dense)
+        return total
