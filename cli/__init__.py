@@ -9,13 +9,11 @@ __all__ = ["main"]
 
 
 def main() -> None:
-    """The console script. Ctrl-C ends it with 130 while it loads, too."""
+    """Run the command. Ctrl-C exits with code 130, even during imports."""
     try:
         from trilith.base.collector import skip_needless_collections
-        from trilith.base.dataclass_cache import cache_dataclass_methods
 
         skip_needless_collections()
-        cache_dataclass_methods()
         from trilith.cli.app import main as run
 
         run()
