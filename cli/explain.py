@@ -124,10 +124,10 @@ def _plan(job_file: Path, store: str | None) -> Plan:
     from trilith.job import load_job
     from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
-    from trilith.job.recipe.recommender import reject_recommender
+    from trilith.job.schema.compatibility import require
 
     job = load_job(job_file)
-    reject_recommender(job, "explain", "`trilith recommend` gives a reason for each item")
+    require(job.document, "explain")
     return resolve(job, source=NoSource(), store=store)
 
 

@@ -75,8 +75,11 @@ def serve_frozen(
     with served_job(job_file, http=options.http, replicas=replicas) as job:
         from trilith.job.opening.source import NoSource
         from trilith.job.planner import resolve
+        from trilith.job.schema.compatibility import require
 
         plan = resolve(job, source=NoSource(), store=store)
+        if options.part or options.parts:
+            require(job.document, "--parts", typer.BadParameter)
         _serve(plan, options, plain=plain, quiet=quiet)
 
 
@@ -88,7 +91,6 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
     from trilith.cli.run_setup import exit_if_compiling, unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events
-    from trilith.model.models.recommender import Recommending
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
@@ -109,15 +111,6 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
         raise typer.BadParameter(
             "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
             "the servers that clients call"
-        )
-    if (part or addresses) and isinstance(plan.make_model(), Recommending):
-        raise typer.BadParameter(
-            "a recommender needs all its state in each server; remove --part and --parts"
-        )
-    if (part or addresses) and config.is_multiprocess:
-        raise typer.BadParameter(
-            f"serve.processes is {config.processes}, but --part and --parts need a single process: set "
-            "it to 1, and start several servers"
         )
     buckets = part.buckets if part else NO_BUCKETS if addresses else None
     # Without training, there is no progress for a live panel to show.

@@ -74,7 +74,7 @@ def validate(
         check_feedback_path(job, ErrorLocations(job.document))
         screen = console(quiet=as_json)
         _show(screen, fitted.plan, job.settings.model)
-        for line in fitted.changes:
+        for line in (*fitted.changes, *fitted.plan.warnings):
             screen.print(line, soft_wrap=True)
         found = None
         if data and awaits_first_events(job):
@@ -289,6 +289,7 @@ def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
         "dense": [asdict(one) for one in facts.dense_facts(plan)],
         "store": facts.store_facts(plan),
         "changes": list(fitted.changes),
+        "warnings": list(plan.warnings),
         "data": None if found is None else asdict(replace(found, rejection=None)),
         "error": None if rejection is None else type(rejection).__name__,
         "message": None if rejection is None else str(rejection),

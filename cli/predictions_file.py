@@ -60,11 +60,11 @@ class PredictionsFile:
         if file is None:
             return
         from trilith.job import load_job
-        from trilith.job.recipe.recommender import reject_recommender
+        from trilith.job.schema.compatibility import require
         from trilith.tools.scoring.progressive import ProgressivePredictions
 
         job = load_job(job_file)
-        reject_recommender(job, "--predictions", "get its top items with `trilith recommend`")
+        require(job.document, "--predictions")
         _check_path(job, file)
         folder = self._cleanup.enter_context(TemporaryDirectory(prefix="trilith-"))
         self._collected = ProgressivePredictions(job, plan, Path(folder, "predictions"))

@@ -69,6 +69,7 @@ def served_job(
     from trilith.base.system import has_memory_files
     from trilith.job.opening.runtime import serve_section
     from trilith.job.opening.serving import why_in_threads
+    from trilith.job.schema.compatibility import require
     from trilith.job.schema.document import ErrorLocations, read_document
     from trilith.job.schema.job_file import checked_job
     from trilith.serving.server.startup import starting
@@ -77,6 +78,7 @@ def served_job(
     if http is not None:
         document = document.changed(("serve", "http"), http)
     job = checked_job(document, os.environ)
+    require(job.document)
     config = serve_section(job, ErrorLocations(job.document), replicas)
     if config.is_multiprocess and not has_memory_files():
         why = "several serving processes need Linux's memory files; leave this key out"

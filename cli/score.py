@@ -97,13 +97,13 @@ def score(
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
         from trilith.job import load_job
-        from trilith.job.recipe.recommender import reject_recommender
+        from trilith.job.schema.compatibility import require
 
         if out != "-" and Path(out).exists():
             check_outputs(job_file, Path(out))
             check_not_input(Path(out), Path(), file)
         job = load_job(job_file)
-        reject_recommender(job, "score", "get its top items with `trilith recommend`")
+        require(job.document, "score")
         with _at_a_path(file) as path:
             counts, last = _score(job, path, out, keep or [], store, epoch, target, kind, access)
     _print_summary(out, counts, last, as_json=as_json)

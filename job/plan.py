@@ -74,6 +74,7 @@ class Plan:
     follow_model: Loads another job's model as a challenger.
     definition: The keys that concern the model, which the store keeps.
     data_notes: Returns warnings about a source's first records.
+    warnings: The settings that this run ignores or limits.
     """
 
     name: str
@@ -103,6 +104,7 @@ class Plan:
     data_notes: Callable[[Source], Sequence[str]] | None = None
     recipe: ModelRecipe = field(default_factory=ModelRecipe)
     mode: TrainingMode | None = None
+    warnings: tuple[str, ...] = ()
 
     @property
     def closes_loop(self) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.ingest.stream.events import live
 from trilith.job.data_notes.notes import data_notes
 from trilith.job.model_recipe import RecipeInputs
 from trilith.job.opening.access import admin_section, status_page_section
@@ -28,20 +29,19 @@ from trilith.job.opening.served import loop_of, served_scores
 from trilith.job.opening.stages import check_stages, open_staged
 from trilith.job.plan import ModelPlan, Plan, source_columns
 from trilith.job.recipe.calibration import calibration_of
-from trilith.job.recipe.defaults import BY_EXAMPLE, Defaults
+from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.definition import definition_of
 from trilith.job.recipe.delay import delay_of, with_delay_checked
 from trilith.job.recipe.examples import (
     event_time_of,
     explode_of,
     feature_spec,
-    has_clock,
     label_of,
     named_features,
     unique_events,
 )
 from trilith.job.recipe.feature_slots import feature_slots
-from trilith.job.recipe.negatives import check_negatives, sampling_of
+from trilith.job.recipe.negatives import sampling_of
 from trilith.job.recipe.recommender import (
     check_recommender,
     with_item_attributes,
@@ -52,14 +52,13 @@ from trilith.job.recipe.shards import shard_specs
 from trilith.job.recipe.slate_roles import first_records, shown_feature
 from trilith.job.recipe.state import with_enrichers, with_state_tables
 from trilith.job.recipe.training_mode import training_mode
+from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
-from trilith.job.schema.features import FidFeatureSection
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
 from trilith.model.platt import SCALING
 from trilith.model.tiers import BASE
-from trilith.ps.optimizers import Kalman
 from trilith.ps.store.definition import Definition
 from trilith.worker.metrics.earnings import columns_of
 
@@ -99,15 +98,15 @@ def resolve(
     training. `events_at` is the host:port of an events service to read the streams from, instead of the disk.
     """
     settings, errors = job.settings, ErrorLocations(job.document)
+    require(job.document)
     cluster = cluster_section(job, errors, spread)
     n_shards = settings.train.shards if shards is None else shards
     if spread is not None:
         n_shards = cluster.shards
-    check_recommender(job, errors, has_clock=has_clock(job))
+    check_recommender(job, errors)
     join_spec(job, errors)
-    check_negatives(job, errors)
     if settings.stages is not None:
-        check_stages(job, errors, on_cluster=spread is not None)
+        check_stages(job, errors)
     timed = not isinstance(event_time_of(job, errors), OffsetClock)
     train = replace(train_section(job, errors, timed=timed), delay=delay_of(job, errors))
     bases = bases_of(job, errors, resolve, base)
@@ -130,12 +129,6 @@ def resolve(
     )
     model = fit_model(None)
     examples = model.examples
-    if train.max_drift_s is not None and (examples.features.is_live or train.delay):
-        errors.reject(
-            ("train", "max_drift"),
-            "max_drift cannot be used with statistics, histories or a label delay, because workers that "
-            "drift apart would read values from an example's future; leave it out",
-        )
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
     metrics = replace(train.metrics, shown=shown, loop=None if source else loop_of(job))
@@ -191,7 +184,13 @@ def resolve(
     )
     if spread is not None:
         check_cluster(plan, errors)
-    return with_delay_checked(plan, job, errors)
+    uses = {
+        "--cluster": spread,
+        "followed source": live(plan.source),
+        "batch updates": model.mode.updates.value == "per batch",
+    }
+    warnings = setting_warnings(job.document, *filter(uses.get, uses))
+    return with_delay_checked(replace(plan, warnings=tuple(warnings)), job)
 
 
 def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
@@ -223,15 +222,9 @@ def _model_plan(
     with errors.located_at("label"):
         label = label_of(job, errors)
     recipe, features = resolve_recipe(given, features, label)
-    features = with_enrichers(job, features, errors)
+    features = with_enrichers(job, features)
     defaults = Defaults(job, learned, recipe)
     if bases is not None:
-        if job.settings.model.pools and features.layout.has_derived:
-            errors.reject(
-                ("base",),
-                "a model on top of a base model cannot have layers, which fm needs for vectors and "
-                "attention; use logistic, or leave those features out",
-            )
         with errors.located_at("base"):
             bases = bases.beneath(describe_features(features))
             bases.check()
@@ -261,7 +254,10 @@ def _model_plan(
     unique = unique_events(job, errors)
 
     def make_shards(number: int) -> tuple[ShardSpec, ...]:
-        _check_grain(job, number, errors)
+        if number > 1:
+            require(job.document, "several shards", at=("train", "shards"))
+        if len(features.tables) > 1:
+            require(job.document, "several tables")
         specs = shard_specs(given, defaults, features, model, number)
         specs = with_recommender_tables(specs, model)
         return with_state_tables(specs, features, unique, learned)
@@ -270,41 +266,3 @@ def _model_plan(
     mode = training_mode(given, recipe, features, made, is_local=is_local)
     definition = Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder))
     return ModelPlan(examples, make_model, made, make_shards, recipe, mode, definition)
-
-
-def _check_grain(job: LoadedJob, shards: int, errors: ErrorLocations) -> None:
-    settings = job.settings
-    if settings.train.grain != "example":
-        return
-    if settings.labels is not None:
-        errors.reject(
-            ("train", "grain"),
-            "found example, but models with several labels train on batches; leave grain out",
-        )
-    if not settings.model.by_example:
-        errors.reject(
-            ("train", "grain"),
-            f"found example; per-example updates need a model of kind {', '.join(BY_EXAMPLE)}, but this "
-            f"is {settings.model.kind}: leave grain out, or set model: {{kind: deepfm}}",
-        )
-    if shards != 1:
-        errors.reject(
-            ("train", "shards"),
-            f"found {shards}; per-example updates need a single shard in the same process: set shards: "
-            "1, or grain: batch",
-        )
-    tables = {one.table for one in settings.features if isinstance(one, FidFeatureSection)}
-    for name in sorted(tables & settings.tables.keys()):
-        optimizer = settings.tables[name].optimizer
-        if Defaults(job).loss.of_numbers and not isinstance(optimizer, Kalman | None):
-            errors.reject(
-                ("tables", name, "optimizer"),
-                f"found {optimizer.name}; per-example updates with a numeric label need kalman: leave "
-                "the optimizer out, or set grain: batch",
-            )
-    if len(tables) > 1:
-        errors.reject(
-            ("train", "grain"),
-            "found example; per-example updates need all features in one table, not in "
-            f"{', '.join(sorted(tables))}: put them into one, or set grain: batch",
-        )

@@ -184,7 +184,7 @@ class Coordinator:
                     notify(line)
             partitions.check()
             if plan.data_notes is not None and not successor:
-                for note in plan.data_notes(plan.source):
+                for note in (*plan.warnings, *plan.data_notes(plan.source)):
                     notify(note)
             if self._is_new:
                 store.draw()  # base snapshots may have been written at the previous generation

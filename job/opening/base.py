@@ -12,7 +12,6 @@ from trilith.job.opening.source import NoSource
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.job_file import parse_job
-from trilith.model.models import MODELS
 from trilith.ps.store.serving_record import ModelSource
 
 if TYPE_CHECKING:
@@ -57,7 +56,6 @@ def bases_of(
     source = source or base_source(job, errors)
     if section is None or source is None:
         return None
-    _check_job(job, errors)
     other = parse_job(
         source.text, file=source.file, folder=Path(source.folder), environment=job.environment
     )
@@ -81,25 +79,3 @@ def bases_of(
     with errors.located_at("base"):
         bases.snapshots()
     return bases
-
-
-def _check_job(job: LoadedJob, errors: ErrorLocations) -> None:
-    settings = job.settings
-    if not settings.model.by_example or settings.model.has_layers:
-        shallow = [name for name, one in MODELS.items() if one.by_example and not one.has_layers]
-        errors.reject(
-            ("model", "kind"),
-            f"found {settings.model.kind}; a model on top of a base model must be "
-            f"{' or '.join(shallow)}: put layers into the base",
-        )
-    if settings.labels is not None:
-        errors.reject(("labels",), "base supports only one label; leave out labels or base")
-    if settings.train.initial_bias is not None:
-        errors.reject(("train", "initial_bias"), "a job with a base model cannot set initial_bias")
-    for name in ("processes", "parts"):
-        if (getattr(settings.serve, name) or 1) > 1:
-            errors.reject(
-                ("serve", name),
-                f"found {getattr(settings.serve, name)}; with a base model, each server has one process "
-                "and all embeddings: leave it out, and raise replicas",
-            )

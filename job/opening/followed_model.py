@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,6 +14,7 @@ from trilith.job.opening.access import token_variables
 from trilith.job.opening.base import base_source
 from trilith.job.opening.source import NoSource
 from trilith.job.plan import TrainedModel
+from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
 from trilith.model.computed import other_source
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.serving_record import ModelSource
 
+logger = logging.getLogger(__name__)
 
 # A placeholder for the tokens of services that are never started.
 _NO_TOKEN = "no-token-is-needed"  # noqa: S105
@@ -46,7 +49,7 @@ def followed_model(
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
     job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
-    _check_computed(job)
+    require(job.document, "challenger", SpecError)
     _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
     base = _base_of(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
@@ -72,6 +75,11 @@ def followed_model(
     specs = plan.shard_specs(len(manifest.shards))
     if found := differences(manifest.description, describe(specs)):
         raise IncompatibleModelError(printable_url(url), found)
+    if host is not None:
+        predicts, recommend = host.settings.model.predicts, host.settings.serve.recommend
+        uses = {"host with Predict": predicts, "host with Recommend": recommend or not predicts}
+        for warning in setting_warnings(job.document, *filter(uses.get, uses)):
+            logger.warning("%s: %s", job.name, warning)
     return FollowedModel(
         name=job.name,
         store=url,
@@ -81,14 +89,6 @@ def followed_model(
         specs=tuple(replace(spec, model=manifest.model) for spec in specs),
         added=source.added,
     )
-
-
-def _check_computed(job: LoadedJob) -> None:
-    if job.settings.computed:
-        raise SpecError(
-            f"{job.name} has computed columns, but running servers cannot load new code; compute the "
-            "values in the client, and read them as plain columns"
-        )
 
 
 def _loads(job: LoadedJob) -> tuple[str, ...]:
@@ -113,7 +113,7 @@ def _base_of(job: LoadedJob) -> ModelSource | None:
             base = parse_job(
                 source.text, file=source.file, folder=Path(source.folder), environment={}
             )
-            _check_computed(base)
+            require(base.document, "challenger", SpecError)
             if names := _loads(base):
                 raise SpecError(
                     f"the base model of {job.name} runs {names[0]}, but running servers cannot load new "

@@ -19,23 +19,10 @@ _LEAST_WINDOW_S = 1.0
 def guard_of(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> GuardSection | None:
     """Return the data guard's settings, or None if it is off or events have no time. Raises JobFileError."""
     section = job.settings.guard
-    if section is None:
-        return None
-    if not timed:
-        if {*(job.document.at(("guard",)) or ())} - {"columns"}:
-            errors.reject(
-                ("guard",),
-                "the guard compares windows of event time, and these events have no time: set "
-                "event_time, or guard: off",
-            )
+    if section is None or not timed:
         return None
     if section.window_s < _LEAST_WINDOW_S:
         errors.reject(("guard", "window"), "the guard's window must be 1s or more, such as 5m")
-    if section.on_alarm == "roll_back" and job.settings.store is None:
-        errors.reject(
-            ("guard", "on_alarm"),
-            "found roll_back, which goes back to a checkpoint: add store: {url: ...}, or set it to hold",
-        )
     if section.webhook is not None:
         url = urlsplit(section.webhook)
         if url.scheme not in ("http", "https") or not url.hostname:

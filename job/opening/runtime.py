@@ -16,6 +16,7 @@ from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import heads_of, unique_events
 from trilith.job.recipe.slates import are_declared, slates_of
 from trilith.job.schema.columns import logged_position
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.models.recommender import RecommenderModel
@@ -70,24 +71,11 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
             top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
             heads=heads if loss.heads else (),
         )
-    if train.initial_bias is not None and (loss.of_numbers or loss.heads):
-        errors.reject(
-            ("train", "initial_bias"),
-            f"found {train.initial_bias}, but with label.loss {loss.name} predictions begin at the mean of the labels "
-            "so far; leave it out",
-        )
     if train.max_wait_s < 1:
         errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
     if train.max_jump_s == 0:
         errors.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
     stages, source = job.settings.stages, job.settings.source
-    if train.replay is not None and "kafka" in (source.format, stages and stages.history.format):
-        errors.reject(
-            ("train", "replay"),
-            "replay cannot be used with a Kafka source, because replay needs a second reader; write "
-            "the examples to a log (join, or `trilith events append`) and train on that, or leave "
-            "replay out",
-        )
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
     return replace(
@@ -115,12 +103,6 @@ def serve_section(
     """
     serve = job.settings.serve
     replicas = serve.replicas * serve.parts if replicas is None else replicas
-    if serve.parts > 1 and serve.is_multiprocess:
-        errors.reject(
-            ("serve", "processes"),
-            f"found {serve.processes}; with serve.parts, each server has one process: leave it out, and "
-            "raise serve.replicas",
-        )
     if serve.sync_interval_s == 0:
         errors.reject(("serve", "sync_interval"), "the interval must be above 0, such as 1s")
     host, port = host_and_port(serve.listen)
@@ -135,11 +117,6 @@ def serve_section(
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
                 "choose a lower one, or 0 for any free ones",
             )
-    if serve.random_share and job.settings.model.kind == "recommender":
-        errors.reject(
-            ("serve", "random_share"),
-            "the model kind recommender serves no random slates; leave it out, or use a model with a label",
-        )
     reached = access(job, errors, "serve", serve)
     with errors.located_at("serve"):
         found = replace(
@@ -182,14 +159,6 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     section = job.settings.serve.impressions
     if section is None:
         return
-    join = job.settings.join
-    kafka = None if join is None else join.kafka
-    if job.settings.events is None and kafka is None:
-        errors.reject(
-            ("serve", "impressions"),
-            "logging impressions needs a place to write the stream: add events: {path: events}, or "
-            "join.kafka for a topic",
-        )
     columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
     if section.item is not None and section.item not in columns:
         errors.reject(
@@ -299,12 +268,8 @@ def cluster_section(
 ) -> ClusterSection:
     """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
     section, train = job.settings.cluster, job.settings.train
-    if spread is not None and train.grain == "example":
-        errors.reject(
-            ("train", "grain"),
-            "found example; per-example updates need a single shard in the same process, but on a "
-            "cluster each shard has its own process: set grain: batch, or run without --cluster",
-        )
+    if spread is not None:
+        require(job.document, "--cluster")
     wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
         errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")

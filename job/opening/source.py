@@ -30,6 +30,7 @@ from trilith.job.opening.events import events_address, events_section
 from trilith.job.opening.reader import reader_of, reader_of_job
 from trilith.job.recipe.examples import event_time_of, label_of
 from trilith.job.schema.columns import logged_position, reject_absent
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
@@ -112,7 +113,7 @@ def open_source(
         if also:
             plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
         if section.follow:
-            _check_follow(job, errors)
+            require(job.document, "followed source")
         keys = _needed(job, wanted, errors)
         # For a followed source, use the files known at the time of the call.
         reader: Reader = RelatedFilesReader(
@@ -169,11 +170,7 @@ def _open_table(
     from trilith.ingest.sources.tables.source import TableSource
 
     if section.follow:
-        errors.reject(
-            ("source", "follow"),
-            "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "
-            "train again when it has grown",
-        )
+        require(job.document, "Delta or Iceberg table")
     known = column_names(table.schema)
     for name in table.lacking(_required(job, wanted)):
         reject_absent(job, name, known, errors)
@@ -225,21 +222,6 @@ def _check_own_files(job: LoadedJob, source: str, errors: ErrorLocations) -> Non
         )
 
 
-def _check_follow(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Reject `order_by` and `passes > 1` for a source that keeps waiting for new records."""
-    if getattr(job.settings.source, "order_by", None) is not None:
-        errors.reject(
-            ("source", "order_by"),
-            "a followed source cannot be sorted; remove order_by, or set source.follow: false",
-        )
-    if job.settings.train.passes > 1:
-        errors.reject(
-            ("train", "passes"),
-            "a followed source has no end, so it cannot be read more than once; set train.passes: 1, "
-            "or source.follow: false",
-        )
-
-
 def _open_log(
     job: LoadedJob,
     section: EmbeddedLogSource,
@@ -255,7 +237,7 @@ def _open_log(
         errors.reject(("source", "path"), "an event log must be a local folder, not a URL")
     follow = follow if section.follow is None else section.follow
     if follow:
-        _check_follow(job, errors)
+        require(job.document, "followed source")
     names, skip_lost = list(dict.fromkeys([*columns, *also, COUNTER])), section.on_lost == "skip"
     folder, events = Path(os.path.normpath(path)), events_section(job, errors)
     source: LogSource | ServedLogSource

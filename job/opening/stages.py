@@ -83,18 +83,12 @@ def open_staged(
     return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
 
 
-def check_stages(
-    job: LoadedJob, errors: ErrorLocations, *, on_cluster: bool = False
-) -> EventTimeSpec:
+def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
     """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
     settings, section = job.settings, job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = event_time_of(job, errors)
-    if isinstance(event_time, OffsetClock):
-        errors.reject(
-            ("stages",),
-            "history ends at an event time, but events have none; add event_time: {column: ...}",
-        )
+    assert not isinstance(event_time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
     past = _as_source(job, section)
     if event_time_of(past, errors) != event_time:
         errors.reject(
@@ -103,39 +97,11 @@ def check_stages(
             "...}, which applies to both",
         )
     feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
-    if settings.train.passes > 1:
-        errors.reject(
-            ("train", "passes"),
-            "train.passes applies to the whole stream, but a live stream has no end; set stages.passes "
-            "to repeat the history",
-        )
-    if getattr(section.history, "follow", None):
-        errors.reject((*_HISTORY, "follow"), "the history must be finite; leave follow out")
-    for path, one in ((_HISTORY, section.history), (("source",), settings.source)):
-        if getattr(one, "begin", "beginning") == "end":
-            errors.reject(
-                (*path, "from"),
-                "found end, which would lose the events from before the job starts; leave from out, "
-                "since stages.until already selects each stage's events",
-            )
     if _is_same_stream(section, job):
         errors.reject(
             _HISTORY,
             "the history is the stream that source reads, so late events would be in neither stage; "
             "leave stages out, since source already starts at the oldest retained record",
-        )
-    if section.until is None and isinstance(
-        section.history, KafkaSourceSection | EmbeddedLogSource
-    ):
-        errors.reject(
-            ("stages", "until"),
-            "is missing; the history is a stream that may still grow, so set the time at which it ends",
-        )
-    if section.until is None and on_cluster:
-        errors.reject(
-            ("stages", "until"),
-            "is missing; on a cluster, a replacement process might see different files, so set the "
-            "time at which the history ends",
         )
     since_us, until_us = (_instant(job, errors, name) for name in ("since", "until"))
     if since_us is not None and until_us is not None and since_us >= until_us:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.job.recipe.defaults import Defaults
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import Categorical
 from trilith.model.features.rows import InputRows
@@ -26,17 +25,6 @@ def calibration_of(
     section = job.settings.calibration
     if section is None:
         return None
-    if job.settings.base is not None:
-        errors.reject(
-            ("calibration",),
-            "calibration cannot be combined with a base model; leave one of them out",
-        )
-    loss = Defaults(job).loss
-    if loss.heads or loss.name != "logistic":
-        errors.reject(
-            ("calibration",),
-            "calibration needs a single label that is 0 or 1, with logistic loss; leave it out",
-        )
     if (section.by is None) != (not section.values):
         errors.reject(
             ("calibration",),

@@ -1,14 +1,14 @@
-"""Resolve `label.delay` and `label.known_at`, and reject the jobs that cannot replay a log."""
+"""Resolve `label.delay` and `label.known_at`."""
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.ingest.stream.events import live
 from trilith.job.recipe.examples import event_time_of
+from trilith.job.schema.compatibility import require
 from trilith.model.event_time import OffsetClock
 from trilith.model.label_delay import LabelDelay
 from trilith.model.missing import USUAL_MISSING, MissingTexts
@@ -19,10 +19,8 @@ from trilith.worker.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
-    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-
-logger = logging.getLogger(__name__)
 
 
 def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
@@ -30,26 +28,14 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
 
     An example with several labels waits for the longest delay, as it does in the joiner.
     """
-    settings, path = job.settings, _path(job)
+    settings = job.settings
     labels = [one for one in (settings.label, *(settings.labels or ())) if one is not None]
     delays_s = [one.delay for one in labels if one.delay is not None]
     columns = {one.known_at for one in labels if one.known_at is not None}
     if not (delays_s or columns):
         return None
     time = event_time_of(job, errors)
-    if isinstance(time, OffsetClock):
-        errors.reject(path, "a label delay needs event times; add event_time: {column: ...}")
-    if len(columns) > 1:
-        errors.reject(
-            path, "the labels of an example are trained on together; give them one known_at column"
-        )
-    conflicts = {
-        "join, whose label windows are the delay": settings.join is not None,
-        "stages, which end in a live stream": settings.stages is not None,
-        "train.replay, which would repeat labels early": settings.train.replay is not None,
-    }
-    for other in (other for other, is_set in conflicts.items() if is_set):
-        errors.reject(path, f"a label delay cannot be combined with {other}; remove one of them")
+    assert not isinstance(time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
     return LabelDelay(
         round(max(delays_s) * 1e6) if delays_s else None,
         replace(time, column=columns.pop()) if columns else None,
@@ -57,23 +43,15 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     )
 
 
-def with_delay_checked(plan: Plan, job: LoadedJob, errors: ErrorLocations) -> Plan:
+def with_delay_checked(plan: Plan, job: LoadedJob) -> Plan:
     """Return the plan for its open source and its store. Raises JobFileError."""
     train = plan.train
     if train.delay is None:
         return plan
     if live(plan.source) is not None:
-        logger.warning(
-            "the label delay applies only to a replay of a finite log; this source is followed, so "
-            "each record is trained on when it is read"
-        )
         return replace(plan, train=replace(train, delay=None))
     if plan.store and not plan.store.url.startswith("memory:") and _folder_of(plan) is None:
-        errors.reject(
-            _path(job),
-            "a label delay keeps waiting examples in the store, which must be a folder; set store.url "
-            "to a folder that every machine reaches",
-        )
+        require(job.document, "object store")
     # Weights that are an hour old at the label's arrival may be newer than those that served.
     metrics = replace(train.metrics, frozen_s=None)
     return replace(plan, train=replace(train, metrics=metrics, waiting=WaitingFolder()))
@@ -91,16 +69,3 @@ def _folder_of(plan: Plan) -> Path | None:
         return None
     location = open_location(url)
     return Path(location.full_name("")) if isinstance(location, LocalLocation) else None
-
-
-def _path(job: LoadedJob) -> KeyPath:
-    """Return the first key of the job file that sets a delay."""
-    label, labels = job.settings.label, job.settings.labels or ()
-    sections = (
-        [(("label",), label)] if label else [(("labels", n), s) for n, s in enumerate(labels)]
-    )
-    keys = ("delay", "known_at")
-    given = (
-        (*path, key) for path, one in sections for key in keys if getattr(one, key) is not None
-    )
-    return next(given, ("label",))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.sources.passes import name_in_source
 from trilith.job.recipe.recommender import event_weights
+from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.catalog_updates import UpdateRule
 from trilith.model.computed import ComputedColumn, imported
@@ -23,7 +24,6 @@ from trilith.model.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.models.recommender import RecommenderModel
-from trilith.ps.optimizers import Kalman
 from trilith.worker.stream.event_keys import UniqueEvents
 
 if TYPE_CHECKING:
@@ -48,15 +48,6 @@ _LABELS: Mapping[str, str] = {
     "synthetic-wide": "click",
 }
 _WITHOUT_LISTS = ("csv", "tsv")
-_EVENT_TIMES: Mapping[str, tuple[str, str]] = {
-    "movielens": ("timestamp", "s"),
-    "movietweetings": ("timestamp", "s"),
-    "avazu": ("event_ts_us", "us"),
-    "log": ("event_ts_us", "us"),
-    "kafka": ("kafka.timestamp_ms", "ms"),
-    "synthetic": ("event_ts_us", "us"),
-    "synthetic-wide": ("event_ts_us", "us"),
-}
 
 
 def feature_spec(
@@ -94,12 +85,6 @@ def feature_spec(
                 (*path, key),
                 f"found {unknown}, which is not a feature{did_you_mean(unknown, names)}; allowed: "
                 f"{', '.join(name for name in names if name != section.name)}",
-            )
-        if feature.reads == "time" and not has_calendar(job):
-            errors.reject(
-                (*path, "kind"),
-                f"found {section.kind}, but events have no time of day; add event_time: "
-                "{column: ..., unit: s}, or leave the feature out",
             )
         if (
             isinstance(feature, ValueFeature)
@@ -186,8 +171,6 @@ def _recommended(
         return settings.model.item
     if settings.serve.recommend is None:
         return None
-    if settings.serve.parts > 1:
-        errors.reject(path, "retrieval needs all embeddings in each server; remove serve.parts")
     held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
     allowed = [
         one.name
@@ -296,15 +279,9 @@ def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
         return _head_labels(job, errors)
     section, explode = job.settings.label, job.settings.explode
     makers = ("positive_in", "positive_at", "label_after")
-    maker = next((name for name in makers if explode and getattr(explode, name)), None)
     if section is not None:
-        if maker is not None and section.column != LABEL:
-            errors.reject(
-                ("label", "column"),
-                f"found {section.column}, but explode.{maker} gives the column label; keep one of them",
-            )
         return LabelSpec(section.column, section.positive_if, LOSSES[section.loss])
-    if maker is not None or draws_negatives(job):
+    if any(getattr(explode, name, None) for name in makers) or draws_negatives(job):
         return LabelSpec(LABEL)
     column = _LABELS.get(job.settings.source.format)
     if column is None:
@@ -318,19 +295,6 @@ def label_of(job: LoadedJob, errors: ErrorLocations) -> LabelSpec | HeadLabels:
 
 def _head_labels(job: LoadedJob, errors: ErrorLocations) -> HeadLabels:
     settings, heads = job.settings, heads_of(job)
-    for name in ("label", "negatives"):
-        if getattr(settings, name) is not None:
-            errors.reject(
-                (name,),
-                "this section is for jobs with one label, but the job also sets `labels`; keep one "
-                "of them",
-            )
-    for name, table in settings.tables.items():
-        if isinstance(table.optimizer, Kalman):
-            errors.reject(
-                ("tables", name, "optimizer"),
-                "found kalman, which supports only one label; leave it out, or choose another optimizer",
-            )
     names = [head.name for head in heads]
     specs = []
     for place, section in enumerate(settings.labels or ()):
@@ -379,7 +343,7 @@ def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | Off
     """Return how event time is determined: from a timestamp column, or else from the record order."""
     section = job.settings.event_time
     if section is None:
-        known = _EVENT_TIMES.get(job.settings.source.format)
+        known = EVENT_TIMES.get(job.settings.source.format)
         return OffsetClock() if known is None else EventTimeSpec(*known)
     path = ("event_time",)
     if section.unit is not None and section.format is not None:
@@ -403,13 +367,7 @@ def event_time_of(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | Off
 
 def has_clock(job: LoadedJob) -> bool:
     """Return whether events have a time, from a column or from a configured record rate."""
-    return job.settings.event_time is not None or job.settings.source.format in _EVENT_TIMES
-
-
-def has_calendar(job: LoadedJob) -> bool:
-    """Return whether events have a time of day, which needs a timestamp column."""
-    section = job.settings.event_time
-    return has_clock(job) and (section is None or section.column is not None)
+    return job.settings.event_time is not None or job.settings.source.format in EVENT_TIMES
 
 
 _KEY = ("source", "unique")
@@ -419,31 +377,18 @@ def unique_events(job: LoadedJob, errors: ErrorLocations) -> UniqueEvents | None
     """Return the deduplication settings, or None if it is off. Raises JobFileError."""
     settings = job.settings
     section: UniqueSection | None = getattr(settings.source, "unique", None)
-    if settings.stages is not None and getattr(settings.stages.history, "unique", None):
-        errors.reject(
-            ("stages", "history", "unique"),
-            "deduplication applies to the whole stream: set it in source, and leave it out here",
-        )
     if section is None:
         return None
     if section.column in (settings.computed or {}):
         errors.reject(
             _KEY, f"found {section.column}, which is computed; name a column of the records"
         )
-    is_timed = has_clock(job)
-    if "within" in section.model_fields_set:
-        if not is_timed:
-            errors.reject(
-                (*_KEY, "within"),
-                "the deduplication window is a duration in event time, but events have no time; add "
-                "event_time: {column: ...}, or leave within out to remember every event",
-            )
-        if section.within < 1:
-            errors.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
+    if section.within < 1:
+        errors.reject((*_KEY, "within"), "the window is below a second; set it to 1s or more")
     draw = None if settings.negatives is None else settings.negatives.draw
     return UniqueEvents(
         section.column,
-        section.within if is_timed else None,
+        section.within if has_clock(job) else None,
         each=1 if draw is None else draw.per_record + 1,
         missing=USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ()),
         name_in_source=name_in_source,

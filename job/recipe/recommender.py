@@ -5,61 +5,23 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.models.recommender import RecommenderModel, Recommending
 from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
-    from trilith.job.schema.document import KeyPath
+    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.shard_spec import ShardSpec
 
-_POSITIVE = "a recommender trains on positive events alone"
-_OWN_STATE = "a recommender keeps its own counts and histories"
-_NO_EMBEDDINGS = "a recommender has no embeddings or layers to configure"
-_ONCE = "a recommender counts each event once"
-# The keys that a recommender's job must not set, with the reasons.
-_UNSUPPORTED: dict[KeyPath, str] = {
-    (
-        "label",
-    ): f"{_POSITIVE}; to weight or ignore types of events, use model.event and model.weights",
-    **dict.fromkeys([("labels",), ("negatives",), ("explode",), ("calibration",)], _POSITIVE),
-    ("weight",): "a recommender weights events with model.event and model.weights",
-    ("join",): f"{_POSITIVE}, so append them to the stream that `source` reads",
-    ("serve", "impressions"): f"{_POSITIVE}, so it needs no log of what was shown",
-    ("statistics",): _OWN_STATE,
-    **dict.fromkeys([("base",), ("dense", "optimizer"), ("serve", "uncertainty")], _NO_EMBEDDINGS),
-    **{("tables", "default", key): _NO_EMBEDDINGS for key in ("optimizer", "initializer")},
-    ("train", "initial_bias"): _NO_EMBEDDINGS,
-    ("train", "replay"): _ONCE,
-    ("train", "max_drift"): "workers that drift apart would read counts from an event's future",
-    ("train", "metrics", "impression"): "a recommender's metrics cover all items, not a slate",
-    ("train", "metrics", "group_by"): "a recommender's metrics cannot be grouped",
-}
 
-
-def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool) -> None:
+def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if the job's model is a recommender and does not fit the job's other keys."""
     settings, model = job.settings, job.settings.model
     if not isinstance(model, RecommenderModel):
         return
-    for path, reason in _UNSUPPORTED.items():
-        if (found := job.document.at(path)) is not None and found is not False:
-            errors.reject(path, f"{reason}; leave {path[-1]} out")
-    for name, section in (("train", settings.train), ("stages", settings.stages)):
-        if section is not None and section.passes > 1:
-            errors.reject((name, "passes"), f"{_ONCE}; leave passes out")
-    if settings.serve.parts > 1:
-        errors.reject(("serve", "parts"), "a recommender needs all its state in each server")
-    if not has_clock:
-        errors.reject(
-            ("event_time",),
-            "is missing; a recommender needs the time of each event: add event_time: {column: ...}, or "
-            "{records_per_s: 1} if the records only have an order",
-        )
     if (model.event is None) != (model.weights is None):
         errors.reject(("model",), "event and weights belong together; set both, or neither")
     if model.weights is not None and max(model.weights.values()) <= 0:
@@ -67,15 +29,6 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations, *, has_clock: bool
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
     _check_features(job, model, errors)
-
-
-def reject_recommender(job: LoadedJob, command: str, instead: str) -> None:
-    """Raise JobFileError if the job's model is a recommender, which `command` does not support."""
-    if isinstance(job.settings.model, RecommenderModel):
-        ErrorLocations(job.document).reject(
-            ("model", "kind"),
-            f"{command} needs a model that predicts a label, but this is a recommender; {instead}",
-        )
 
 
 def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
@@ -133,6 +86,3 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
         if one.name != model.item and getattr(one, "admission", None) is not None:
             reason = "in a recommender, admission applies only to items"
             errors.reject(("features", place, "admission"), f"{reason}; use ttl to limit the state")
-        for key in ("table", "slot", "learning_rate", "in_requests"):
-            if key in one.model_fields_set:
-                errors.reject(("features", place, key), f"{_NO_EMBEDDINGS}; leave {key} out")

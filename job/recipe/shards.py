@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
-from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import has_clock, named_features
+from trilith.job.recipe.examples import named_features
 from trilith.job.recipe.training_mode import batch_size_of
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.plan import TrainedModel
+    from trilith.job.recipe.defaults import Defaults
     from trilith.job.schema.document import ErrorLocations, KeyPath
     from trilith.job.schema.features import Admission
     from trilith.job.schema.job_file import LoadedJob
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.admission import Admission as AdmissionPolicy
     from trilith.ps.features import Features
-    from trilith.ps.optimizers import Optimizer
 
 # A uniform draw from (-x, x) has the standard deviation x / sqrt(3).
 _LIMIT_OF_DEVIATION = math.sqrt(3.0)
@@ -185,25 +185,17 @@ def _table_spec(
 ) -> TableSpec:
     section = job.settings.tables.get(name, _NO_SETTINGS)
     path: KeyPath = ("tables", name)
-    _check_table(job, section, path, errors)
+    _check_table(section, path, errors)
     with errors.located_at(*path, "initializer"):
         initializer = _initializer(section.initializer, defaults, model.leading_zeros)
     optimizer = defaults.row_optimizer(name, features.layout)
-    if job.settings.train.grain == "example" and not isinstance(optimizer, Kalman):
-        if not job.settings.model.is_linear:
-            errors.reject(
-                (*path, "optimizer"),
-                f"found {optimizer.name}; a factorization machine with per-example updates needs "
-                "kalman: leave the optimizer out, or set train.grain: batch",
-            )
-        if initializer.kind != "zeros":
-            errors.reject(
-                (*path, "initializer"),
-                f"found {initializer.kind}; per-example updates start from zeros: set kind: zeros, "
-                "leave the initializer out, or set train.grain: batch",
-            )
-    if job.settings.serve.uncertainty:
-        _check_uncertainty(job, model, optimizer, errors)
+    if not isinstance(optimizer, Kalman):
+        needs_kalman = defaults.loss.of_numbers or not job.settings.model.is_linear
+        key = "optimizer" if needs_kalman else "initializer"
+        require(job.document, "optimizer other than Kalman", at=(*path, key))
+    state = np.ones((1, optimizer.state_width(1)), np.float32)
+    if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
+        require(job.document, "optimizer without confidence")
     slots = _slot_policies(job, features, name, errors)
     capacity = section.capacity_rows
     optional: dict[str, Any] = {}
@@ -226,31 +218,7 @@ def _table_spec(
         )
 
 
-def _check_uncertainty(
-    job: LoadedJob, model: Model, optimizer: Optimizer, errors: ErrorLocations
-) -> None:
-    """Report a job file error if serve.uncertainty is set but the model cannot estimate uncertainty."""
-    path = ("serve", "uncertainty")
-    loss = Defaults(job).loss
-    if loss.heads or loss.of_numbers:
-        errors.reject(path, "uncertainty needs a single label that is 0 or 1; leave it out")
-    if not model.leading_zeros:
-        errors.reject(
-            path,
-            "uncertainty estimation needs a linear weight for each ID, which model kind "
-            f"{job.settings.model.kind} does not have; leave it out, or use logistic, fm or deepfm",
-        )
-    if optimizer.evidence(np.ones((1, optimizer.state_width(1)), np.float32)) is None:
-        errors.reject(
-            path,
-            "uncertainty estimation needs an optimizer that tracks each weight's confidence, which "
-            f"{optimizer.name} does not; use kalman, ftrl or adagrad, or leave it out",
-        )
-
-
-def _check_table(
-    job: LoadedJob, section: TableSection, path: KeyPath, errors: ErrorLocations
-) -> None:
+def _check_table(section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:
     if section.on_full == "evict" and section.capacity_rows is None:
         errors.reject(
             (*path, "on_full"),
@@ -258,12 +226,6 @@ def _check_table(
         )
     if section.admission_window_s is None:
         return
-    if not has_clock(job):
-        errors.reject(
-            (*path, "admission_window"),
-            "the admission window is a duration in event time, but events have no time; add "
-            "event_time: {column: ...}, or leave it out",
-        )
     if section.admission_window_s < 2:
         errors.reject(
             (*path, "admission_window"),
@@ -291,7 +253,7 @@ def _slot_policies(
         if not isinstance(section, FidFeatureSection) or section.table != table:
             continue
         path: KeyPath = ("features", place)
-        _check_feature(job, section, path, errors)
+        _check_feature(section, path, errors)
         with errors.located_at(*path):
             policy = _slot_policy(section, slot_of[section.name])
         plain.setdefault(policy.slot, SlotPolicy(policy.slot))
@@ -307,20 +269,11 @@ def _slot_policies(
     return tuple({**plain, **policies}.values())
 
 
-def _check_feature(
-    job: LoadedJob, section: FidFeatureSection, path: KeyPath, errors: ErrorLocations
-) -> None:
-    if section.ttl is not None:
-        if not has_clock(job):
-            errors.reject(
-                (*path, "ttl"),
-                "the TTL is a duration in event time, but events have no time; add event_time: "
-                "{column: ...}, or event_time: {records_per_s: 1000} to count records, or leave ttl out",
-            )
-        if section.ttl < 1:
-            errors.reject(
-                (*path, "ttl"), "the TTL is below a second; set it to 1s or more, or leave it out"
-            )
+def _check_feature(section: FidFeatureSection, path: KeyPath, errors: ErrorLocations) -> None:
+    if section.ttl is not None and section.ttl < 1:
+        errors.reject(
+            (*path, "ttl"), "the TTL is below a second; set it to 1s or more, or leave it out"
+        )
     admission = section.admission
     if admission is not None and (admission.after is None) == (admission.probability is None):
         errors.reject(

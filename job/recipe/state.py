@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE
-from trilith.job.recipe.examples import has_clock
 from trilith.job.schema.columns import named_columns
 from trilith.model.features import ENRICHERS
 from trilith.model.retrieval_logs import retrieval_logs
@@ -19,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.job.plan import TrainedModel
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Enricher
@@ -28,14 +26,12 @@ if TYPE_CHECKING:
     from trilith.worker.stream.event_keys import UniqueEvents
 
 
-def with_enrichers(job: LoadedJob, features: FeatureSpec, errors: ErrorLocations) -> FeatureSpec:
-    """Add the components (enrichers) that compute stateful features, such as histories. Raises JobFileError."""
+def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
+    """Add the components (enrichers) that compute stateful features, such as histories."""
     expires = any(getattr(one, "ttl", None) for one in job.settings.features)
     enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
     if not enrichers:
         return features
-    for feature in (feature for one in enrichers for feature in one.features):
-        _check(job, feature.name, errors)
     is_tallied = tallied_columns(job) is not None
     return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
 
@@ -73,28 +69,6 @@ def with_state_tables(
             unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
             tables.append(replace(state_table(name, before.width, *unused), is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
-
-
-def _check(job: LoadedJob, name: str, errors: ErrorLocations) -> None:
-    """Raise JobFileError if a stateful feature is used without event time, or with repeated data."""
-    train = job.settings.train
-    path = ("features", [one.name for one in job.settings.features].index(name))
-    if not has_clock(job):
-        errors.reject(
-            path,
-            f"{name} needs event time, but events have none; add event_time: {{column: ..., unit: s}}, or leave it out",
-        )
-    if train.passes > 1:
-        errors.reject(
-            path,
-            f"{name} depends on the order of events, but train.passes: {train.passes} reads the stream again; remove "
-            f"train.passes or {name}",
-        )
-    if train.replay is not None:
-        errors.reject(
-            path,
-            f"{name} depends on the order of events, but train.replay repeats old examples; remove train.replay or {name}",
-        )
 
 
 def tallied_columns(job: LoadedJob) -> frozenset[str] | None:

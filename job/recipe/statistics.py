@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import Decision, SlateRoles, StatisticsSet
-from trilith.job.recipe.examples import has_clock, heads_of
+from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.slate_roles import roles_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from trilith.job.model_recipe import RecipeInputs, Slates
     from trilith.job.schema.document import ErrorLocations
-    from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
     from trilith.model.heads import HeadLabels
@@ -42,7 +41,6 @@ def with_statistics(
     if wanted is None:
         return features, Decision(None)
     section = StatisticsSection() if wanted == "auto" else wanted
-    _check(job, errors)
     known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
     for at, name in enumerate(section.of or ()):
         if name not in known:
@@ -136,34 +134,6 @@ def _measured(
                 f"{', '.join(outcomes)}",
             )
     return {outcomes[name] for name in names or outcomes}
-
-
-def _check(job: LoadedJob, errors: ErrorLocations) -> None:
-    """Raise JobFileError if statistics are used without event time, or with repeated or drawn examples."""
-    settings = job.settings
-    if not has_clock(job):
-        errors.reject(
-            _PATH,
-            "statistics need event time, but events have none; add event_time: {column: ..., unit: s}",
-        )
-    if settings.train.passes > 1:
-        errors.reject(
-            _PATH,
-            f"statistics depend on the order of events, but train.passes: {settings.train.passes} reads "
-            "the stream again; remove train.passes or statistics",
-        )
-    if settings.train.replay is not None:
-        errors.reject(
-            _PATH,
-            "statistics depend on the order of events, but train.replay repeats old examples; remove "
-            "train.replay or statistics",
-        )
-    if settings.negatives is not None and settings.negatives.draw is not None:
-        errors.reject(
-            _PATH,
-            "statistics count real impressions, but drawn negatives were never shown; leave "
-            "negatives.draw out",
-        )
 
 
 def _inputs(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import TableSection
@@ -12,32 +13,16 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.model.bandit.features import HEADS, Head
 from trilith.model.features import Cross
 from trilith.model.features.feature import Pooling  # noqa: TC001  # pydantic reads it
-from trilith.model.loss import LOSSES, FakeNegativeWeighted
+from trilith.model.loss import FakeNegativeWeighted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from trilith.job.schema.document import Document, KeyPath
+    from trilith.job.schema.document import Document
     from trilith.job.schema.features import FeatureSection
     from trilith.job.schema.settings import JobSettings
     from trilith.model.bandit.features import Role
     from trilith.model.bandit.options import BanditSection
-
-_OWN_STEPS = "a bandit derives its step sizes and initial values from its uncertainty"
-# The keys that a bandit's job must not set, with the reasons.
-_UNSUPPORTED: dict[KeyPath, str] = {
-    ("labels",): "a bandit has one label",
-    ("base",): "a bandit cannot train on top of a base model",
-    ("dense", "optimizer"): _OWN_STEPS,
-    ("train", "initial_bias"): _OWN_STEPS,
-    ("train", "grain"): "a bandit always trains on one example at a time",
-    ("train", "replay"): "repeated examples would make a bandit overconfident",
-    **{
-        ("tables", table, key): _OWN_STEPS
-        for table in ("default", HEADS)
-        for key in ("optimizer", "initializer")
-    },
-}
 
 
 class _Added(FidFeatureSection):
@@ -58,7 +43,7 @@ class _Added(FidFeatureSection):
 def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document) -> JobSettings:
     """Return the settings with the bandit as their model, and with its features. Raises JobFileError."""
     errors = ErrorLocations(document)
-    _check_keys(settings, document, errors)
+    require(document, "bandit")
     _check_features(settings.features, bandit, errors)
     roles = _roles(settings.features, bandit)
     added = list(_added(settings.features, roles))
@@ -129,35 +114,6 @@ def _combined(name: str, kind: str, table: str, *members: FidFeatureSection) -> 
     )
 
 
-def _check_keys(settings: JobSettings, document: Document, errors: ErrorLocations) -> None:
-    if settings.model.kind != "logistic":
-        errors.reject(
-            ("model", "kind"),
-            f"found {settings.model.kind}, but a bandit has its own model; leave the model out, or to "
-            "explore with this one, replace bandit with serve: {uncertainty: true}",
-        )
-    for path, reason in _UNSUPPORTED.items():
-        if document.at(path) is not None:
-            errors.reject(path, f"{reason}; leave {path[-1]} out")
-    if settings.label is not None and LOSSES[settings.label.loss].of_numbers:
-        errors.reject(
-            ("label", "loss"), "a bandit needs a label that is 0 or 1; use positive_if instead"
-        )
-    for name, section in (("train", settings.train), ("stages", settings.stages)):
-        if section is not None and section.passes > 1:
-            errors.reject((name, "passes"), f"{_UNSUPPORTED['train', 'replay']}; leave passes out")
-    for name, table in settings.tables.items():
-        if table.served_as != "float32":
-            errors.reject(
-                ("tables", name, "served_as"), "a bandit's rows need float32; leave served_as out"
-            )
-    if document.at(("cluster", "staleness")):
-        errors.reject(
-            ("cluster", "staleness"),
-            "a bandit's worker must read its own latest updates; leave staleness out",
-        )
-
-
 def _check_features(
     features: Sequence[FeatureSection], bandit: BanditSection, errors: ErrorLocations
 ) -> None:
@@ -177,8 +133,3 @@ def _check_features(
                 f"found {name}, which is not another feature that requests "
                 f"carry{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
             )
-    for at, one in enumerate(features):
-        if getattr(one, "learning_rate", None) is not None:
-            errors.reject(("features", at, "learning_rate"), f"{_OWN_STEPS}; leave it out")
-        if getattr(one, "table", "default") != "default":
-            errors.reject(("features", at, "table"), "a bandit has its own tables; leave table out")

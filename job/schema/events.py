@@ -6,6 +6,17 @@ from trilith.base.section import Duration, RatePerS, Text, key
 from trilith.ingest.sources.drawn_negatives import DrawSection
 from trilith.job.schema.section import PydanticSection
 
+# The time column and its unit, for the source formats that define one.
+EVENT_TIMES = {
+    "movielens": ("timestamp", "s"),
+    "movietweetings": ("timestamp", "s"),
+    "avazu": ("event_ts_us", "us"),
+    "log": ("event_ts_us", "us"),
+    "kafka": ("kafka.timestamp_ms", "ms"),
+    "synthetic": ("event_ts_us", "us"),
+    "synthetic-wide": ("event_ts_us", "us"),
+}
+
 
 class EventTimeSection(PydanticSection):
     """The source of each event's timestamp: a column, or the record order at a fixed rate.

@@ -86,6 +86,7 @@ def test_the_fast_path_gives_the_model_of_the_general_path(keys, monkeypatch):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.filterwarnings("ignore:train.passes is ignored")
 def test_single_records_mix_with_tables(name):
     model, later = model_of(**SETTINGS[name]).fit(clicks(2_000)), clicks(40, seed=20)
     for at, record in enumerate(later.to_pylist()):

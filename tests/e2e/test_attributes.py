@@ -169,8 +169,8 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"event_time": None}, "brand needs event time, but events have none"),
-        ({"train": {"passes": 2}}, "remove train.passes or brand"),
+        ({"event_time": None}, "[brand]: this needs event time"),
+        ({"train": {"passes": 2}}, "remove train.passes or this setting"),
         (
             {"features": [*FEATURES[:2], {**BRAND, "attribute_of": "thing"}]},
             "is an attribute of 'thing', but there is no such feature",

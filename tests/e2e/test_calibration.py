@@ -79,7 +79,7 @@ def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
         ({"calibration": {"by": "device", "values": [1, "1.0"]}}, "has a value twice"),
         (
             {"calibration": {}, "label": {"column": "item_price", "loss": "squared"}},
-            "with logistic loss",
+            "the logistic loss",
         ),
     ],
 )

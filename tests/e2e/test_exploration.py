@@ -67,7 +67,7 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
     ("changes", "said"),
     [
         ({"model": {"kind": "dcn"}}, "use logistic, fm or deepfm"),
-        ({"tables": {"default": {"optimizer": {"kind": "sgd"}}}}, "use kalman, ftrl or adagrad"),
+        ({"tables": {"default": {"optimizer": {"kind": "sgd"}}}}, "with kalman, ftrl or adagrad"),
         ({"label": {"column": "item_price", "loss": "squared"}}, "a single label that is 0 or 1"),
     ],
 )

@@ -202,8 +202,8 @@ def test_a_store_goes_on_with_other_histories(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"event_time": None}, "before needs event time, but events have none"),
-        ({"train": {"passes": 2}}, "remove train.passes or before"),
+        ({"event_time": None}, "[before]: this needs event time"),
+        ({"train": {"passes": 2}}, "remove train.passes or this setting"),
         (
             {"features": [*FEATURES[:2], {**HISTORY, "by": "usr"}]},
             "found usr, which is not a feature, did you mean user",

@@ -215,8 +215,8 @@ LOG = {"format": "log", "path": "events"}
 @pytest.mark.parametrize(
     ("changes", "reported"),
     [
-        ({"event_time": None}, "stages: history ends at an event time, but events have none"),
-        ({"train": {"passes": 2}}, "train.passes: train.passes applies to the whole stream"),
+        ({"event_time": None}, "stages: this needs timestamps"),
+        ({"train": {"passes": 2}}, "train.passes: found 2; a live stream has no end"),
         ({"source": {**LOG, "from": "end"}}, "source.from: found end"),
         (
             {"stages": {"history": {**PAST, "follow": True}}},
@@ -224,10 +224,10 @@ LOG = {"format": "log", "path": "events"}
         ),
         (
             {"stages": {"history": LOG}},
-            "stages.until: is missing; the history is a stream that may still grow",
+            "stages.until: is missing; the history may grow",
         ),
         (
-            {"stages": {"history": LOG}, "source": LOG},
+            {"stages": {"history": LOG, "until": "2026-12-01"}, "source": LOG},
             "stages.history: the history is the stream that source",
         ),
         ({"stages": {"history": PAST, "until": "soon"}}, "stages.until: found soon"),
@@ -253,7 +253,7 @@ def test_on_a_cluster_the_boundary_is_named() -> None:
     text = job_text(
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
     )
-    with pytest.raises(JobFileError, match=r"stages\.until: is missing; on a cluster"):
+    with pytest.raises(JobFileError, match=r"stages\.until: is missing; the history may grow"):
         resolve(parse_job(text), source=NoSource(), spread=ProcessCounts(), store="kept")
 
 

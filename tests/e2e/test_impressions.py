@@ -165,7 +165,7 @@ def test_a_job_that_is_cut_off_counts_every_impression_once(tmp_path: Path) -> N
     ("changes", "words"),
     [
         ({"source": {"format": "csv", "path": "x.csv"}}, "explode: explode has no separator"),
-        ({"label": {"column": "clicked"}}, "explode.positive_in gives the column label"),
+        ({"label": {"column": "clicked"}}, "explode gives the column label"),
         ({"explode": {**EXPLODE, "positive_at": "at"}}, "set only one of positive_in"),
         ({"explode": {"columns": {"headline": "shown"}}}, "label: is missing"),
         ({"explode": {**EXPLODE, "position": "section"}}, "would be created twice"),

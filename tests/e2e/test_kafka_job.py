@@ -167,5 +167,5 @@ def test_a_column_that_no_message_has_is_rejected(tmp_path: Path, servers: str) 
 def test_replay_asks_for_a_source_that_can_be_read_twice() -> None:
     source = {"format": "kafka", "servers": "127.0.0.1:1", "topic": "clicks"}
     job = job_text(source=source, event_time=TIMED, label=LABEL, train={"replay": 0.1})
-    with pytest.raises(JobFileError, match=r"train\.replay.*train on that, or leave replay out"):
+    with pytest.raises(JobFileError, match=r"train\.replay.*train on a log.*or leave replay out"):
         resolve(parse_job(job), source=NoSource())

@@ -359,10 +359,10 @@ def test_compare_scores_each_model_as_train_does(tmp_path, processes):
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
-        ({"event_time": None}, "needs event times"),
+        ({"event_time": None}, "needs timestamps"),
         ({"label": {"column": "click", "known_at": "knwon"}}, "label.known_at.*did you mean known"),
-        ({"train": {"replay": 0.1}}, "cannot be combined with train.replay"),
-        ({"train": {"max_drift": "1d"}}, "or a label delay"),
+        ({"train": {"replay": 0.1}}, "join, stages or train.replay"),
+        ({"train": {"max_drift": "1d"}}, "labels from the future"),
         ({"store": {"url": "s3://bucket/model"}}, "must be a folder"),
         (LOOP | {"label": KNOWN_AT}, "cannot be combined with join"),
     ],

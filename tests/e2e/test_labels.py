@@ -79,14 +79,17 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
             {"label": {"column": "cooked", "loss": "squared", "positive_if": "> 1"}},
             "remove positive_if or change the loss",
         ),
-        ({"train": {"initial_bias": -3}}, "begin at the mean of the labels so far; leave it out"),
+        (
+            {"train": {"initial_bias": -3}},
+            "begin at the mean of the labels so far; leave initial_bias out",
+        ),
         (
             {
                 "model": {"kind": "logistic"},
                 "train": {"grain": "example"},
                 "tables": {"default": {"optimizer": {"kind": "ftrl"}}},
             },
-            "need kalman: leave the optimizer out, or set grain: batch",
+            "need kalman; leave the optimizer out, or set train.grain: batch",
         ),
     ],
 )
@@ -178,7 +181,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
         ),
         (
             {"tables": {"default": {"optimizer": {"kind": "kalman"}}}},
-            "found kalman, which supports only one label",
+            "kalman supports only one label",
         ),
     ],
 )

@@ -212,5 +212,5 @@ def test_max_drift_lets_a_worker_finish_while_another_stands_still():
 
 def test_a_job_with_statistics_cannot_set_max_drift():
     stream, _ = shared_user([1], "impression")
-    with pytest.raises(JobFileError, match="from an example's future"):
+    with pytest.raises(JobFileError, match="from the future"):
         stream.plan(16, max_drift="1h")

@@ -134,7 +134,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
         ({"base": {"job": WEEKLY, "store": "none"}}, "has no snapshot to use as a base"),
         ({"base": {"job": "live.yaml"}}, "must not have a base itself"),
         ({"model": {"kind": "deepfm"}}, "put layers into the base"),
-        ({"train": {"initial_bias": 1}}, "initial_bias: a job with a base model cannot"),
+        ({"train": {"initial_bias": 1}}, "initial_bias: found 1; the base model gives"),
         ({"serve": {"processes": 2}}, "leave it out, and raise replicas"),
         (
             {"features": [{"name": "user", "kind": "categorical", "column": "user_id"}]},

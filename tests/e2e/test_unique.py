@@ -113,7 +113,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
                     "unique": {"column": "id", "within": "1h"},
                 }
             },
-            "source.unique.within: the deduplication window is a duration in event time, but events have no time",
+            "this needs event time, but events have no time",
         ),
         (
             {
@@ -135,7 +135,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
                 },
                 "event_time": {"column": "at"},
             },
-            "stages.history.unique: deduplication applies to the whole stream: set it in source",
+            "deduplication applies to the whole stream; set it in source",
         ),
     ],
 )

@@ -102,7 +102,7 @@ WRONG_KEYS: list[tuple[dict[str, Any], list[str]]] = [
 IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
     (
         {"model": {"kind": "dcn"}, "train": {"grain": "example"}},
-        ["train.grain: found example", "this is dcn", "leave grain out"],
+        ["train.grain: found example", "fm or deepfm", "leave grain out"],
     ),
     (
         {
@@ -110,7 +110,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
             "train": {"grain": "example"},
             "tables": {"default": {"optimizer": {"kind": "adagrad"}}},
         },
-        ["tables.default.optimizer: found adagrad", "leave the optimizer out"],
+        ["tables.default.optimizer: per-example", "leave the optimizer out"],
     ),
     (
         {"train": {"grain": "example", "shards": 2}},
@@ -137,7 +137,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
             ],
             "tables": {"b": {}},
         },
-        ["train.grain", "all features in one table", "b, default"],
+        ["train.grain", "all features in one table", "in one table"],
     ),
     ({"tables": {"default": {"on_full": "evict"}}}, ["on_full", "add capacity_rows"]),
     ({"tables": {"other": {}}}, ["tables.other: no feature is in this table"]),

@@ -52,7 +52,7 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
         (TIMED | {"guard": {"webhook": "hooks/T0/secret"}}, "must be an https:// or http:// URL"),
         (TIMED | {"guard": {"columns": {"price": {}}}}, "rule is empty; set min, max or required"),
         (TIMED | {"guard": {"columns": {"price": {"min": 2, "max": 1}}}}, "found 2, above max"),
-        (UNTIMED | {"guard": {"window": "1m"}}, "these events have no time: set event_time"),
+        (UNTIMED | {"guard": {"window": "1m"}}, "guard: this needs timestamps"),
     ],
 )
 def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:

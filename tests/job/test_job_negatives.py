@@ -137,15 +137,15 @@ def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, histo
                 "model": {"kind": "deepfm"},
                 "labels": [{"column": "click"}, {"column": "user_age", "loss": "squared"}],
             },
-            "combined with labels",
+            "a positive for another",
         ),
-        ({"negatives": {"keep": 0.1}, "model": {"kind": "counting"}}, "models that predict"),
+        ({"negatives": {"keep": 0.1}, "model": {"kind": "counting"}}, "only predictions"),
         (
             {
                 "negatives": {"keep": 0.1},
                 "label": {"column": "click", "loss": "fake_negative_weighted"},
             },
-            "set label.loss to logistic",
+            "with the logistic loss",
         ),
         (
             {"negatives": {"draw": {"columns": ["item_id"]}}, "label": {"column": "click"}},
@@ -156,7 +156,7 @@ def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, histo
                 "negatives": {"draw": {"columns": ["item_id"]}},
                 "explode": {"columns": ["shown"], "positive_in": "clicked"},
             },
-            "combined with explode",
+            "explode already yields",
         ),
     ],
 )

@@ -272,7 +272,7 @@ def test_a_wrong_number_of_shards_is_rejected() -> None:
     with pytest.raises(SpecError):
         spread(plan.shards, 2_000)
     by_example = plan_of(train={"grain": "example", "standbys": 1})
-    with pytest.raises(JobFileError, match="found 2; per-example updates need a single shard"):
+    with pytest.raises(JobFileError, match="shards: per-example updates need a single shard"):
         by_example.shard_specs(2)
 
 

@@ -41,8 +41,8 @@ def plan_of(store: Path, statistics: Any) -> Plan:
         ({"statistics": {"windows": ["11s"]}}, "give an even number of seconds, 10 or more"),
         ({"statistics": {"windows": ["10.5s"]}}, "give an even number of seconds, 10 or more"),
         ({"statistics": {"windows": ["2s"]}}, "give an even number of seconds, 10 or more"),
-        ({"train": {"passes": 2}}, "remove train.passes or statistics"),
-        ({"train": {"replay": 0.5}}, "remove train.replay or statistics"),
+        ({"train": {"passes": 2}}, "remove train.passes or this setting"),
+        ({"train": {"replay": 0.5}}, "remove train.replay or this setting"),
         (TIMELESS, "add event_time: {column: ..., unit: s}"),
         ({"statistics": {"of": ["itm"]}}, "did you mean item?"),
         (

@@ -15,10 +15,6 @@ from trilith.cluster.errors import RunError
 from trilith.job import load_job
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
-from trilith.job.recipe.examples import has_clock
-from trilith.job.recipe.recommender import reject_recommender
-from trilith.job.schema.document import ErrorLocations
-from trilith.model.loss import FakeNegativeCalibration, FakeNegativeWeighted
 from trilith.tools.backtest.methods import BaseRate, FromScratch, WarmStart, chunks
 from trilith.tools.backtest.replay import replay
 from trilith.tools.backtest.schedule import LEAST_LABELS, ScheduleError, schedule
@@ -80,43 +76,17 @@ def backtest_plan(
 
     Raises JobFileError if the job cannot be backtested, and SourceError if its data is missing.
     """
-    job, notes = comparable(load_job(job_file))
-    settings, errors = job.settings, ErrorLocations(job.document)
-    reject_recommender(job, "a backtest", "run `trilith train`, which reports HR@k over time")
-    if not has_clock(job):
-        errors.reject(
-            ("event_time",),
-            "is missing; a backtest needs the time of each example: add event_time: {column: ...}",
-        )
-    if settings.base is not None:
-        errors.reject(
-            ("base",),
-            "the base model may have trained on the labels that a backtest scores; leave base out, or "
-            "backtest the base model's job",
-        )
+    job, notes = comparable(load_job(job_file), "backtest")
+    settings = job.settings
     source: Any = settings.source
     if getattr(source, "follow", None):
         source = source.model_copy(update={"follow": False})
         job = replace(job, settings=settings.model_copy(update={"source": source}))
     plan = with_options(resolve(job), max_examples=max_examples, keep_going=keep_going)
-    loss = plan.examples.label.loss
-    if loss.name in (FakeNegativeCalibration.name, FakeNegativeWeighted.name):
-        errors.reject(
-            ("labels" if loss.heads else "label",),
-            f"with the loss {loss.name}, the log has each positive as a negative too, so it cannot be "
-            "scored; backtest a log with one final label per example, and set label.known_at",
-        )
     if plan.train.delay is not None and plan.train.max_examples is not None:
         notes.append(
             "if max_examples ends the log early, examples whose labels still wait are not scored"
         )
-    if settings.join is not None:
-        notes.append(
-            "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
-            "instead of join"
-        )
-    if loss.heads:
-        notes.append(f"only the first label, {loss.heads[0]}, is scored")
     return training_only(plan), notes
 
 

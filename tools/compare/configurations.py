@@ -16,7 +16,7 @@ from trilith.job.errors import JobFileError, JobFileProblem
 from trilith.job.opening.source import NoSource
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
-from trilith.job.recipe.recommender import reject_recommender
+from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import parse_document, url_or_path
 from trilith.tools.compare.comparison import TrialConfig
 
@@ -115,15 +115,13 @@ def settings_of(
     """Resolve each job variant's settings. Raises SourceError, or JobFileError if their data differs."""
     found: list[TrialConfig] = []
     first: LoadedJob | None = None
+    warned: set[str] = set()
     for trial in contenders:
-        job, reported = comparable(_loaded(trial))
-        reject_recommender(
-            job, "comparing or tuning", "run `trilith train` for each setting, and compare HR@k"
-        )
-        if first is None:
-            first = job
-            for line in reported:
-                logger.warning("%s: %s", trial.file, line)
+        job, reported = comparable(_loaded(trial), "compare or tune")
+        first = first or job
+        for line in sorted({*reported} - warned):
+            logger.warning("%s: %s", trial.file, line)
+        warned.update(reported)
         _check_same_stream(first, job)
         plan = _over_known_source(job, [setting.plan for setting in found])
         plan = with_options(plan, max_examples=max_examples, keep_going=keep_going)
@@ -158,16 +156,15 @@ def _loaded(trial: JobVariant) -> LoadedJob:
         ) from error
 
 
-def comparable(job: LoadedJob) -> tuple[LoadedJob, list[str]]:
-    """Remove a job's live stream and warm start. Return the job, and a warning for each removal."""
-    settings, reported = job.settings, []
+def comparable(job: LoadedJob, use: str) -> tuple[LoadedJob, list[str]]:
+    """Return a job without its live stream and warm start, and the warnings for this use. Raises JobFileError."""
+    settings, document = job.settings, job.document.changed(("stages",), None)
     if settings.stages is not None:
         settings = settings.model_copy(update={"source": settings.stages.history, "stages": None})
-        reported.append("models are compared on stages.history only; the live stream is ignored")
-    if settings.init_from is not None:
-        settings = settings.model_copy(update={"init_from": None})
-        reported.append("all models train from scratch; init_from is ignored")
-    return replace(job, settings=settings), reported
+        document = document.changed(("source",), job.document.at(("stages", "history")))
+    require(document, use)
+    settings = settings.model_copy(update={"init_from": None})
+    return replace(job, settings=settings, document=document), setting_warnings(job.document, use)
 
 
 def _check_same_stream(first: LoadedJob, other: LoadedJob) -> None:

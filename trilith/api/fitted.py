@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -20,11 +21,13 @@ from trilith.api.input_data import FEW_ROWS, TableData, offsets_of
 from trilith.api.model_keys import job_of, with_tables_as_source
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
-from trilith.base.errors import TrilithError
+from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.job.data_notes.ids import rounded_ids
+from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,7 +55,8 @@ class Fitted:
         self.keys, self.job, self.engine = keys, job, engine
         self.label = engine.plan.examples.label.columns[0]
         self._single: SingleRecords | None = None
-        self.single_calls, self._warned = 0, set[str | None]()
+        self.single_calls, self._warned = 0, set[str]()
+        self._checked_uses: set[tuple[str, ...]] = set()
         # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
         self._unfinished: tuple[str, str, int] | None = None
 
@@ -90,6 +94,9 @@ class Fitted:
 
     def learn_one(self, record: Keys) -> Fitted:
         """Train on a record. Return this model, or a retrained one if its first records show other features."""
+        if not self.single_calls:
+            require(self.job.document, "Model.learn_one", SpecError)
+            self._check_settings("Model.learn_one", "DataFrame")
         fitted, records, guesses = self, self._first_records, self.guesses
         contradicted = guesses.contradicted(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
@@ -104,7 +111,7 @@ class Fitted:
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
             plan = fitted.engine.plan
-            fitted.check_metrics(ignores_delay=plan.train.delay is not None)
+            fitted.check_metrics()
             floats = {name: [one] for name, one in record.items() if isinstance(one, float)}
             for note in rounded_ids(plan.examples.features, pa.table(floats)):
                 warn(note)
@@ -127,12 +134,24 @@ class Fitted:
         fitted.guesses.names |= {*data.frame.names}
         return fitted
 
+    def _check_settings(self, *uses: str) -> None:
+        """Warn once of each ignored setting. The deployment keys of a loaded job are not reported."""
+        uses = uses if self._first_records is None else (*uses, "Model")
+        if uses not in self._checked_uses:
+            for warning in setting_warnings(replace(self.job.document, root=self.keys), *uses):
+                self._warn_once(warning)
+            self._checked_uses.add(uses)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warned:
+            self._warned.add(warning)
+            warn(warning)
+
     def check_metrics(self, *, ignores_delay: bool = False) -> None:
         """Warn once of each cause of unreliable metrics."""
         cause = _NO_DELAY if ignores_delay else unreliable(self.flushed().ledger.metrics)
-        if cause and cause not in self._warned:
-            self._warned.add(cause)
-            warn(f"the metrics are unreliable: {cause}")
+        if cause:
+            self._warn_once(f"the metrics are unreliable: {cause}")
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
@@ -177,6 +196,8 @@ class Fitted:
         unfinished, is_resumed = self._unfinished, False
         is_few = not is_first and rows is not None and rows < FEW_ROWS
         passes, records = plan.train.passes, engine.shards[0].trained.records
+        uses = {"DataFrame": rows, "short DataFrame": rows and rows < FIRST_REPLAY}
+        self._check_settings(*filter(uses.get, uses))
         self._first_records = None
         if isinstance(data, TableData):
             self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
@@ -184,8 +205,9 @@ class Fitted:
             is_resumed = self._unfinished == unfinished
         else:
             source = data.source(self.job, plan)
-        for note in plan.data_notes(source) if is_first and plan.data_notes else ():
-            warn(note)
+        notes = plan.data_notes(source) if is_first and plan.data_notes else ()
+        for note in (*plan.warnings, *notes):
+            self._warn_once(note)
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
         retimed, began_us = ledger.retimed, engine.event_ts_us
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:

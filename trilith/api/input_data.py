@@ -13,7 +13,7 @@ import pyarrow as pa
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.inferred_features import with_kinds
-from trilith.api.model_keys import job_of, with_tables_as_source
+from trilith.api.model_keys import job_of, require_keys, with_tables_as_source
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.drawn_negatives import with_negatives
@@ -279,8 +279,7 @@ class FileData:
         return reader, file.reader(reader.columns).read(file.file, 0)
 
     def _job(self, keys: Keys) -> LoadedJob:
-        if self._section.get("follow"):
-            raise SourceSpecError("a Model reads files to their end; remove source.follow")
+        require_keys({"source": self._section}, "Model", SourceSpecError)
         return job_of({**keys, "source": self._section}, self._folder)
 
 

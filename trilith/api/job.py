@@ -94,6 +94,8 @@ class Job:
             plan = with_options(
                 self._plan(events, limit, stack), max_examples=limit, keep_going=False
             )
+            for warning in plan.warnings:
+                warn(warning)
             stack.enter_context(blas_threads_for(plan))
             prepare = partial(warm_up, plan, duty="training")
             with LocalRun(plan, clock=SystemClock(), serve=False, prepare=prepare) as run:
@@ -119,6 +121,8 @@ class Job:
                 given = IterableEvents(events, folder, SystemClock())
             with progress_line():
                 plan = resolve(job, follow=True)
+                for warning in plan.warnings:
+                    warn(warning)
                 loop = Loop(plan, given, actions=plan.actions)
             with blas_threads_for(plan), loop:
                 yield loop

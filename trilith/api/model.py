@@ -30,6 +30,7 @@ from trilith.api.model_keys import (
     job_of,
     keys_of,
     kind_of,
+    require_keys,
     with_tables_as_source,
 )
 from trilith.api.progress_line import progress_line
@@ -348,8 +349,7 @@ class Model:
     def embeddings(self, feature: str) -> pa.Table:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._engine("embeddings")
-        if self._keys.get("bandit"):
-            raise SpecError("a bandit has no embeddings; use predict or choose")
+        require_keys(self._keys, "Model.embeddings")
         known = {one.name: one for one in engine.plan.examples.features.with_fids}
         if feature not in known:
             raise SpecError(
@@ -460,12 +460,12 @@ class Model:
         return self._fitted.recommender
 
     def _check_predicts(self) -> None:
-        if is_recommender(self._given):
-            raise SpecError("a recommender scores no given rows; call recommend or similar instead")
+        if is_recommender(self._given):  # reading the table for each record would be too slow
+            require_keys(self._given, "Model.predict")
 
     def _check_label(self, y: Any) -> None:
         if y is not None and is_recommender(self._given):
-            raise SpecError("a recommender trains on positive events and takes no labels; omit y")
+            require_keys(self._given, "argument y")
 
     def _outcome(self, wanted: str) -> dict[str, Any]:
         engine = self._engine(wanted)

@@ -6,12 +6,14 @@ import os
 from collections.abc import KeysView, Mapping
 from dataclasses import fields
 from datetime import date, timedelta
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.job.recipe.definition import DATA_FOLDER
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import Document
 from trilith.job.schema.events import LabelSection
 from trilith.job.schema.job_file import checked_job, job_schema
@@ -19,14 +21,10 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.model.models import MODELS
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from trilith.job.schema.job_file import LoadedJob
 
     Keys = dict[str, Any]
 
-# The keys of a running job's services, which a Model does not have.
-_SERVICE_KEYS = ("events", "join", "stages", "store", "admin", "status_page", "tracing")
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
 DEFAULT_LABEL = "label"
 # The event time of a recommender, or of a bandit with stored attributes, without `time`.
@@ -65,6 +63,11 @@ def job_of(keys: Keys, folder: Path, name: str = "Model") -> LoadedJob:
     return checked_job(Document(name, folder, keys, {}), os.environ)
 
 
+def require_keys(keys: Keys, use: str, error: type[Exception] = SpecError) -> None:
+    """Raise `error` if the compatibility table rejects this use of a Model."""
+    require(Document("Model", Path(), keys, {}), use, error)
+
+
 def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
     """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
     kind, label, time, features, others = plain_keys([kind, label, time, features, others])
@@ -94,11 +97,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         **dict.fromkeys(schema["properties"]),
     }
     for name, value in others.items():
-        if name in _SERVICE_KEYS:
-            raise SpecError(
-                f"{name} concerns a running job, not its model; call save(), and add the key to the "
-                "job file that it writes"
-            )
+        require_keys({name: True}, "Model")
         if name not in homes:
             raise SpecError(
                 f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, homes)}; "

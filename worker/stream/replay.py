@@ -36,6 +36,8 @@ _FIRST_BLOCK = 1 << 12
 # concatenating those costs as much as thirty.
 _STRIDE = 1 << 8
 _MOST = 0.5
+# A partition with fewer records has no replay.
+FIRST_REPLAY = _FIRST_BLOCK + _STRIDE
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.checkpoint_model import read_model
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.job.recipe.recommender import reject_recommender
+from trilith.job.schema.compatibility import require
 from trilith.model.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
@@ -40,7 +40,7 @@ def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, b
     """Return the contents of the ONNX export's files by name. Raises SpecError or StoreError."""
     try:
         loaded = load_job(job)
-        reject_recommender(loaded, "an ONNX export", "serve it with `trilith serve`")
+        require(loaded.document, "ONNX export")
         plan = resolve(loaded, source=NoSource())
         # Damaged files are reported later, when the rows are read.
         stored = read_model(

@@ -161,7 +161,7 @@ def test_a_live_job_is_compared_on_its_history_from_nothing(
     )
     assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
     assert [one.plan.init_from for one in settings] == [None, None]
-    assert caplog.text.count("stages.history only") == caplog.text.count("train from scratch") == 1
+    assert caplog.text.count("only stages.history") == caplog.text.count("train from scratch") == 1
 
 
 def test_jobs_on_other_streams_are_rejected(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from trilith.api.inline.plain_records import PlainRecords
 from trilith.api.inline.predictions import predicted
-from trilith.base.errors import SpecError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_column
@@ -20,7 +19,6 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.job.plan import source_columns
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features.rows import InputRows
-from trilith.model.slates import DRAWN_SLATE
 from trilith.model.times import plain_time_us
 from trilith.ps.stream import Span
 from trilith.tools.scoring.records import ExampleReader
@@ -49,7 +47,6 @@ class SingleRecords:
         self._engine, self._shard = engine, engine.shards[0]
         self._learner = engine.learner()
         self._columns = source_columns(examples, plan.train)
-        self._draws = DRAWN_SLATE in examples.features.slate_columns
         time = examples.event_time
         self._time = time if isinstance(time, EventTimeSpec) else None
         self._clock = time if isinstance(time, OffsetClock) else OffsetClock()
@@ -85,8 +82,6 @@ class SingleRecords:
 
     def learn(self, record: Record) -> None:
         """Train on a record, which the caller must not change. Raises RecordsError, and then changes nothing."""
-        if self._draws:
-            raise SpecError("negatives.draw takes negatives from a whole table; use partial_fit")
         event_ts_us = self._event_time(record)
         try:
             prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)

@@ -1,0 +1,315 @@
+"""The combinations of settings and uses that are rejected or warned about (ADR 0118).
+
+Each table has the form {condition: {settings: "reason; remedy"}}. The default remedy is to leave the key out.
+A condition joins terms with " and ". Terms that are joined with ", " are alternatives. A term is one of:
+
+    train.replay, features.*.ttl     a key that the job sets, where * is any key, a|b either key, and !a|b any other
+    model.kind: fm|dcn, passes > 1   a key with such a value
+    label delay, Model               a name from TRAITS or USES
+    no TERM                          the opposite of a term
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from trilith.job.schema.events import EVENT_TIMES
+from trilith.model.loss import LOSSES
+from trilith.model.models import MODELS
+
+_NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
+_FAKE = "fake_negative_weighted|fake_negative_calibration"
+_BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
+
+# What a job file shows: other terms, or a key with a test of its value.
+TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
+    "recommender": "model.kind: recommender",
+    "single-label model": ("model", lambda one: not MODELS[one["kind"]].has_heads),
+    "batch-only model": f"model.kind: {_BATCHED}",
+    "regression": f"label.loss: {_NUMERIC}",
+    "fake negatives": ("label", lambda one: one.get("loss") in _FAKE.split("|")),
+    "fake negatives in labels": ("labels", lambda each: each[0].get("loss") in _FAKE.split("|")),
+    "label delay": "label.delay, label.known_at, labels.*.delay, labels.*.known_at",
+    "different delays": ("labels", lambda each: len({one.get("delay") for one in each}) > 1),
+    "two known_at": ("labels", lambda each: len({x.get("known_at") for x in each} - {None}) > 1),
+    "own label column": ("label.column", lambda column: column != "label"),
+    "event time": "event_time, timestamps",
+    "timestamps": f"event_time.column, source.format: {'|'.join(EVENT_TIMES)} and no event_time.records_per_s",
+    "Kafka": "source.format: kafka, stages.history.format: kafka",
+    "slates": "train.metrics.impression, explode, negatives.draw, join",
+    "retrieval": "serve.recommend, recommender",
+    "downsampling": ("negatives.keep", lambda keep: keep < 1),
+    "history feature": ("features.*", lambda one: one.get("kind") == "history"),
+    "stored attribute": ("features.*", lambda one: one.get("attribute_of")),
+    "stateful feature": "history feature, stored attribute, statistics",
+    "Kalman": ("tables.*.optimizer", lambda one: one["kind"] == "kalman"),
+    "random initializer": ("tables.*.initializer", lambda one: one["kind"] != "zeros"),
+    "quantization": ("tables.*.served_as", lambda precision: precision != "float32"),
+    "second table": ("features.*.table", lambda name: name != "default"),
+    "guard alarms": ("guard", lambda one: isinstance(one, dict) and one.keys() - {"columns"}),
+    "several servers": "serve.replicas|parts|processes > 1",
+    "file settings": "source.!lateness|unique",
+    "frozen baseline": "train.metrics.frozen, train.metrics.frozen_share",
+}
+
+# What only the caller knows: the entry point, and facts about the resolved job.
+USES = (
+    *("score", "--predictions", "explain", "ONNX export", "compare or tune", "backtest"),
+    *("Model", "Model.predict", "Model.embeddings", "Model.learn_one", "argument y"),
+    *("DataFrame", "short DataFrame", "followed source", "Delta or Iceberg table", "object store"),
+    *("--cluster", "--parts", "several shards", "several tables", "batch updates"),
+    *("optimizer other than Kalman", "optimizer without confidence"),
+    *("challenger", "host with Predict", "host with Recommend"),
+)
+
+_ADD_TIME = "add event_time: {column: ..., unit: s}"
+_IN_ORDER = "its state depends on the order of events, so examples must not repeat"
+_ONE_SHARD = "per-example updates need a single shard in the same process"
+
+# The first rule that matches gives the error.
+REJECTED = {
+    "bandit": {
+        "model.kind: fm|deepfm, batch-only model": "a bandit has its own model; leave the model out, or to explore "
+        "with this one, replace bandit with serve: {uncertainty: true}",
+        "labels": "a bandit has one label",
+        "base": "a bandit cannot train on top of a base model",
+        "dense.optimizer, train.initial_bias, tables.*.optimizer, tables.*.initializer, "
+        "features.*.learning_rate": "a bandit derives its step sizes and initial values from its uncertainty",
+        "train.grain": "a bandit always trains on one example at a time",
+        "train.replay, train.passes > 1, stages.passes > 1": "repeated examples would make a bandit overconfident",
+        "regression": "a bandit needs a label that is 0 or 1; use positive_if instead",
+        "quantization": "a bandit's rows need float32",
+        "cluster.staleness > 0": "a bandit's worker must read its own latest updates",
+        "second table": "a bandit has its own tables",
+        "Model.embeddings": "a bandit has no embeddings; use predict or choose",
+    },
+    "recommender": {
+        "label, weight": "a recommender trains on positive events alone; use model.event and model.weights instead",
+        "labels, negatives, explode, calibration": "a recommender trains on positive events alone",
+        "join, serve.impressions": "a recommender needs no log of what was shown; leave this key out, and append "
+        "events to the stream that `source` reads",
+        "statistics": "a recommender keeps its own counts and histories",
+        "base, dense.optimizer, serve.uncertainty, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
+        "features.*.table, features.*.slot, features.*.learning_rate, "
+        "features.*.in_requests": "a recommender has no embeddings or layers to configure",
+        "train.replay, train.passes > 1, stages.passes > 1": "a recommender counts each event once",
+        "train.max_drift": "workers that drift apart would read counts from an event's future",
+        "train.metrics.impression": "a recommender's metrics cover all items, not a slate",
+        "train.metrics.group_by": "a recommender's metrics cannot be grouped",
+        "serve.parts > 1, --parts": "a recommender needs all its state in each server; serve it without parts",
+        "serve.random_share": "a recommender serves no random slates",
+        "no event time": "a recommender needs the time of each event; add event_time: {column: ...}, or "
+        "{records_per_s: 1} if the records only have an order",
+        "score, --predictions": "a recommender predicts no label; get its top items with `trilith recommend`",
+        "explain": "a recommender predicts no label; `trilith recommend` gives a reason for each item",
+        "ONNX export": "a recommender predicts no label; serve it with `trilith serve`",
+        "compare or tune, backtest": "a recommender predicts no label; run `trilith train`, which reports HR@k",
+        "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
+        "argument y": "a recommender trains on positive events and takes no labels; omit y",
+    },
+    "base": {
+        "model.kind: deepfm, batch-only model": "a model on top of a base model must be logistic or fm; put "
+        "layers into the base",
+        "labels": "base supports only one label; leave out labels or base",
+        "train.initial_bias": "the base model gives the initial prediction",
+        "serve.processes > 1, serve.parts > 1": "with a base model, each server has one process and all "
+        "embeddings; leave it out, and raise replicas",
+        "calibration": "calibration cannot be combined with a base model",
+        "ONNX export": "a model on top of a base model does not support ONNX export; use --format parquet",
+    },
+    "model.kind: fm and features.*.kind: vector|text, features.*.pooling: attention": {
+        "base": "a model on top of a base model cannot have layers, which fm needs for vectors and attention; "
+        "use logistic, or leave those features out",
+    },
+    "labels": {
+        "negatives": "a negative for one label may be a positive for another",
+        "label": "this section is for jobs with one label, but the job also sets `labels`; keep one of them",
+        "Kalman": "kalman supports only one label; leave it out, or choose another optimizer",
+        "single-label model": "this model kind supports only one label; use deepfm for several labels",
+        "calibration": "calibration needs a single label",
+        "train.grain: example": "models with several labels train on batches",
+    },
+    "labels, regression": {
+        "train.initial_bias": "with these labels, predictions begin at the mean of the labels so far",
+        "serve.uncertainty": "uncertainty needs a single label that is 0 or 1",
+    },
+    "regression, fake negatives, model.kind: counting": {
+        "downsampling": "only predictions with the logistic loss can be corrected for dropped negatives",
+    },
+    "regression, fake negatives": {"calibration": "calibration needs the logistic loss"},
+    "model.kind: dcn, optimizer without confidence": {
+        "serve.uncertainty": "uncertainty needs a linear weight for each ID, and an optimizer that tracks its "
+        "confidence; use logistic, fm or deepfm with kalman, ftrl or adagrad",
+    },
+    "negatives.draw": {
+        "statistics": "statistics count real impressions, not drawn negatives; leave negatives.draw out",
+        "Model.learn_one": "negatives.draw takes negatives from a whole table; use partial_fit",
+    },
+    "explode": {"negatives.draw": "explode already yields negatives; keep one of them"},
+    "negatives.draw, explode.positive_in|positive_at|label_after": {
+        "own label column": "negatives.draw or explode gives the column label; leave label out",
+    },
+    "two known_at": {"label delay": "labels are trained together; give them one known_at column"},
+    "no timestamps": {
+        "stages, label delay, features.*.kind: hour_of_day|day_of_week, "
+        "guard alarms": f"this needs timestamps, but events have no time of day; {_ADD_TIME}, or leave it out",
+    },
+    "no event time": {
+        "stateful feature, features.*.ttl, tables.*.admission_window, source.unique.within": "this needs event "
+        f"time, but events have no time; {_ADD_TIME}, or {{records_per_s: 1000}} to count records",
+    },
+    "stages": {
+        "train.passes > 1": "a live stream has no end; set stages.passes to repeat the history",
+        "stages.history.follow": "the history must be finite",
+        "stages.history.from: end, source.from: end": "this would lose the events from before the job starts",
+        "stages.history.unique": "deduplication applies to the whole stream; set it in source instead",
+    },
+    "stages and --cluster, stages.history.format: kafka|log": {
+        "no stages.until": "the history may grow while the job runs; set the time at which it ends",
+    },
+    "Kafka": {
+        "train.replay": "replay needs a second reader, which a Kafka source lacks; train on a log (join, or "
+        "`trilith events append`), or leave replay out",
+    },
+    "join, stages, train.replay": {
+        "label delay": "a label delay is for a finite log that is read in order, so it cannot be combined with "
+        "join, stages or train.replay; remove one of them",
+    },
+    "train.passes > 1": {"stateful feature": f"{_IN_ORDER}; remove train.passes or this setting"},
+    "train.replay": {"stateful feature": f"{_IN_ORDER}; remove train.replay or this setting"},
+    "stateful feature, label delay": {
+        "train.max_drift": "workers that drift apart would read statistics, histories or labels from the future",
+    },
+    "batch-only model": {
+        "train.grain: example": "per-example updates need a model of kind logistic, fm or deepfm",
+    },
+    "train.grain: example": {
+        "--cluster": f"{_ONE_SHARD}; set grain: batch, or run without --cluster",
+        "several shards": f"{_ONE_SHARD}; set shards: 1, or grain: batch",
+        "several tables": "per-example updates need all features in one table; put them into one, or set grain: batch",
+    },
+    "train.grain: example and optimizer other than Kalman": {
+        "regression, model.kind: fm|deepfm": "per-example updates of this model need kalman; leave the optimizer "
+        "out, or set train.grain: batch",
+        "random initializer": "per-example updates start from zeros; leave it out, or set train.grain: batch",
+    },
+    "serve.parts > 1": {
+        "serve.recommend": "retrieval needs all embeddings in each server; remove serve.parts",
+    },
+    "serve.parts > 1, --parts": {
+        "serve.processes > 1": "with parts, each server has one process; leave it out, and raise serve.replicas",
+    },
+    "no store": {
+        "guard.on_alarm: roll_back": "roll_back goes back to a checkpoint; add store: {url: ...}, or set it to hold",
+    },
+    "no events and no join.kafka": {
+        "serve.impressions": "logging impressions needs a place to write the stream; add events: {path: events}, "
+        "or join.kafka for a topic",
+    },
+    "followed source and no source.format: kafka": {
+        "source.order_by": "a followed source cannot be sorted; remove order_by, or set source.follow: false",
+        "train.passes > 1": "a followed source has no end; set train.passes: 1, or source.follow: false",
+    },
+    "Delta or Iceberg table": {
+        "source.follow": "a Delta or Iceberg table is read as it is when the run starts; leave follow out, and "
+        "train again when it has grown",
+    },
+    "object store": {
+        "label delay": "a label delay keeps waiting examples in the store, which must be a folder; set store.url "
+        "to a folder that every machine reaches",
+    },
+    "backtest": {
+        "no event time": f"a backtest needs the time of each example; {_ADD_TIME}",
+        "base": "the base model may have trained on the labels that a backtest scores; leave base out, or "
+        "backtest the base model's job",
+        "fake negatives, fake negatives in labels": "the log has each positive as a negative too; backtest a log "
+        "with one final label per example, and set label.known_at",
+    },
+    "Model": {
+        "events, join, stages, store, admin, status_page, tracing": "this key concerns a running job, not its "
+        "model; call save(), and add the key to the job file that it writes",
+        "source.follow": "a Model reads files to their end; remove source.follow",
+    },
+    "challenger": {
+        "computed.*": "running servers cannot load new code for computed columns; compute the values in the "
+        "client, and read them as plain columns",
+    },
+}
+
+# These settings have no effect. They are not rejected, because earlier releases accepted them.
+IGNORED = {
+    "recommender": {
+        "serve.recommend.shortlist": "a recommender ranks all its candidates",
+        "features.*.pooling": "a recommender has no embeddings to pool",
+        "features.*.transform|mean|scale": "a recommender uses numbers only in filters",
+    },
+    "model.kind: logistic": {
+        "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
+    },
+    "batch updates": {"tables.*.optimizer.gain_rate > 0": "it needs per-example updates"},
+    "recommender, regression, label delay, no timestamps, --cluster, Model.learn_one": {
+        "frozen baseline": "the frozen model needs a stream with timestamps and immediate binary labels, in one process",
+    },
+    "no timestamps": {"source.lateness, train.max_jump": f"events have no timestamps; {_ADD_TIME}"},
+    "no slates and no retrieval": {"train.metrics.ndcg_at": "the job ranks no slates"},
+    "no train.metrics.group_by": {"train.metrics.group_capacity": "it needs group_by"},
+    "no downsampling": {"negatives.correction": "all negatives are kept"},
+    "no stored attribute": {"features.*.max_values": "it needs attribute_of"},
+    "no features.*.admission.after": {
+        "tables.*.remembered_fids, tables.*.admission_window": "no feature counts occurrences for admission",
+    },
+    "no explode.positive_at and no explode.position": {"explode.first_place": "no key uses it"},
+    "no join": {"events.other_actions": "only a job with join checks actions"},
+    "no train.workers > 1 and no cluster and no --cluster": {
+        "train.max_drift, train.max_wait": "the job has only one worker",
+    },
+    "followed source": {
+        "label delay, train.passes > 1": "it applies only to a replay of a finite log, but this source is followed",
+    },
+    "--cluster and no cluster.workers": {
+        "train.workers > 1": "a cluster has worker processes instead of threads; set cluster.workers",
+    },
+    "compare or tune, backtest": {
+        "stages.since, stages.until, stages.passes > 1": "models are compared on one pass over the whole history",
+        "init_from": "all models train from scratch",
+        "train.workers > 1, quantization": "each model is trained and scored by one worker, in float32",
+    },
+    "Model": {
+        "train.workers > 1, train.standbys > 0, cluster, guard alarms, "
+        "quantization, several servers": "it applies to the job that save() writes, not to the Model",
+    },
+    "Model and DataFrame": {
+        "file settings": "it applies only to files; to sort a table, pass `time`"
+    },
+    "short DataFrame": {"train.replay": "replay begins after about 4,000 rows of each table"},
+    "Model.learn_one": {
+        "label delay": "learn_one trains at once, so the metrics are unreliable; pass a table to partial_fit",
+        "train.replay, train.passes > 1, train.max_examples, "
+        "train.batch_size > 1": "learn_one trains once on every record; use fit or partial_fit",
+        "train.quarantine, train.max_unusable": "learn_one raises RecordsError for an invalid record",
+    },
+}
+
+# These settings work, but with a limit that would surprise.
+LIMITED = {
+    "join": {
+        "explode, negatives.draw": "the metrics score new predictions, not those that were served",
+        "statistics.mean": "with means, statistics count an impression only once it is joined",
+        "backtest": "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
+        "instead of join",
+    },
+    "labels": {
+        "different delays": "all labels of an example wait for the longest delay",
+        "backtest": "only the first label is scored",
+    },
+    "stages": {"compare or tune, backtest": "only stages.history is read, not the live stream"},
+    "backtest": {
+        "train.passes > 1": "the online model trains in one pass",
+        "train.replay": "only the online model replays examples",
+    },
+    "host with Predict": {
+        "recommender": "this challenger cannot answer Predict, so the job's own model gets its share",
+    },
+    "host with Recommend": {
+        "no retrieval": "this challenger cannot answer Recommend, so the job's own model gets its share",
+    },
+}
