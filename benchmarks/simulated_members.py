@@ -33,9 +33,9 @@ from trilith.ps.stream import Span
 from trilith.serving.heartbeat import ReplicaHeartbeat
 from trilith.serving.replica_process import BEAT_S as REPLICA_BEAT_S
 from trilith.worker.actor import WorkerHello
-from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.guard.observation import Observation, Observed, ObservedColumns
 from trilith.worker.heartbeat_thread import HeartbeatThread, WorkerIdentity
+from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.stages import Stages
 from trilith.worker.state import WorkerState

@@ -22,8 +22,7 @@ from trilith.ps.dense import DenseSpec
 from trilith.ps.shard import Shard
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.served_blocks import replica_of
-from trilith.worker.example_learners import ExampleLearner, example_learner
-from trilith.worker.learners import BatchLearner, Outcome, Ready
+from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare
@@ -35,10 +34,10 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.model.tiers import FrozenBases
     from trilith.ps.stream import Span
+    from trilith.worker.learners import Outcome
 
 TIME = "event_ts_us"
 # Records of whole pages: those of Globo have two each.
@@ -76,14 +75,16 @@ class OnlineModel:
         replica = replica_of([spec], SystemClock(), make_model=make_model)
         # Answers requests as of the last publish().
         self.predictor = Predictor(plan.examples.features, make_model, replica, SystemClock())
-        kind = _batch_learner if plan.train.grain == "batch" else example_learner
-        self._learner = kind(make_model(), layout, self._client, 0, Stages(SystemClock()))
+        training = WorkerSettings(plan.train.metrics, grain=plan.train.grain or "batch")
+        self._learners = LearnerFactory(make_model(), layout, training, Stages(SystemClock()))
+        self._learner = self._learners.make_learner(self._client)
         self._lookups = LookupBuilder(layout.tables)
         # All that was learned from, in pieces of one size.
         self._past: list[MicroBatch] = []
         self._stream = prepare(self._latest(), self._examples, SystemClock())
         if plan.train.replay is not None:
             self._stream = with_replays(self._stream, plan.train.replay, self._earlier)
+        self._ready = self._learners.readied(self._stream, self._learner)
 
     def predict(self, records: pa.RecordBatch) -> F32:
         """The probability of each record, float32[n]."""
@@ -142,11 +143,10 @@ class OnlineModel:
                 times_us,
             )
         )
-        prepared = next(self._stream)
-        assert not prepared.records.invalid_records, prepared.records.invalid_records[0]  # noqa: S101
-        looks_up_itself = type(self._learner) is ExampleLearner
-        lookups = {} if looks_up_itself else self._lookups.build(prepared.batch)
-        self._learner.offer(Ready(prepared, lookups))
+        ready = next(self._ready)
+        invalid = ready.prepared.records.invalid_records
+        assert not invalid, invalid[0]  # noqa: S101
+        self._learner.offer(ready)
         self._learner.advance()
         [outcome] = self._learner.collect()
         return outcome
@@ -162,13 +162,6 @@ class OnlineModel:
         pieces[-1] = pieces[-1].split_at(span.end)[0]
         pieces[0] = pieces[0].split_at(span.begin)[1]
         return concatenated([one.batch for one in prepare(pieces, self._examples, SystemClock())])
-
-
-def _batch_learner(
-    model: Model, layout: FeatureLayout, client: RoutingClient, generation: int, stages: Stages
-) -> BatchLearner:
-    del layout
-    return BatchLearner(model, client, generation, stages)
 
 
 def _times(records: pa.RecordBatch) -> I64:

@@ -19,7 +19,6 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
-from trilith.model.models.recommender import Recommending
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
 from trilith.ps.client import RoutingClient
@@ -28,11 +27,9 @@ from trilith.ps.server.warmup import synthetic_fids
 from trilith.ps.shard import Shard
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.stream import Span
-from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
-from trilith.worker.example_learners import example_learner
 from trilith.worker.frozen_model import FrozenModel
-from trilith.worker.grain import trains_per_example
-from trilith.worker.learners import BatchLearner, Ready
+from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.learners import Ready
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
@@ -96,23 +93,18 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
     client, stages = RoutingClient(shards), Stages(ManualClock())
-    features, heads = plan.examples.features, 0
-    learner: Learner
-    if isinstance(model := plan.make_model(), Recommending):
-        from trilith.worker.recommender_learner import RecommenderLearner
-
-        recommender = RecommenderLearner(model, client, 0, stages, plan.train.metrics.ndcg_at)
-        learner = recommender.planning(recommender)
-    elif trains_per_example(plan.train.grain, len(shards), is_local=True):
-        learner = example_learner(model, layout, client, 0, stages)
-    else:
-        heads = len(plan.examples.label.loss.heads)
-        learner = BatchLearner(model, client, 0, stages)
-    if logs := retrieval_logs(features):
-        learner = LoggingLearner(learner, logs)
+    features, model, train = plan.examples.features, plan.make_model(), plan.train
+    settings = WorkerSettings(
+        train.metrics,
+        grain=train.grain or "batch",
+        learns_once=True,
+        enrichers=features.enrichers,
+        logs=retrieval_logs(features),
+    )
+    learner = LearnerFactory(model, layout, settings, stages).make_learner(client)
     if features.recommended is not None and plan.examples.update_rule is not None:
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
-    learner = EnrichingLearner(learner, client, layout, features.enrichers)
+    heads = len(plan.examples.label.loss.heads)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
     if stacking_of(model) is not None and (is_alone or duty == "shard"):
         warm_up_stacking()

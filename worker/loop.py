@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.routing_table import Leader
-    from trilith.worker.batch_loop import Interruption, OpenStream, WorkerSettings
+    from trilith.worker.batch_loop import Interruption, OpenStream
     from trilith.worker.connections import Connect
     from trilith.worker.heartbeat import (
         Assignment,
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         WorkerPhase,
     )
     from trilith.worker.heartbeat_thread import WorkerIdentity
+    from trilith.worker.learner_factory import WorkerSettings
     from trilith.worker.ledger import BatchObserver, ScoreObserver
 
 logger = logging.getLogger(__name__)

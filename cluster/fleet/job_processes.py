@@ -15,8 +15,8 @@ from trilith.ingest.stream.events import ReadFailures
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
 from trilith.model.retrieval_logs import retrieval_logs
-from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat_thread import WorkerIdentity
+from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.stream.batching import batches_at_once
 

@@ -25,7 +25,7 @@ from trilith.model.assemble import select
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
-from trilith.worker import batch_loop
+from trilith.worker import learner_factory
 from trilith.worker.enrichment import EnrichingLearner
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
         names[:] = enrichers[-1].names
         return EnrichingLearner(Watched(learner, learned, len(names)), client, layout, enrichers)
 
-    monkeypatch.setattr(batch_loop, "EnrichingLearner", counting)
+    monkeypatch.setattr(learner_factory, "EnrichingLearner", counting)
     serve = {**LOOP["serve"], "impressions": {"item": "item_id", "top": SHOWN}}
     with looping(tmp_path, statistics="auto", serve=serve) as (run, wait_learned):
         assert run.events_address is not None

@@ -13,9 +13,9 @@ from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
 from trilith.ingest.sources.passes import SourcePass, name_in_pass, skips_in_pass
 from trilith.model.models.registry import build_model
-from trilith.worker.batch_loop import WorkerSettings
 from trilith.worker.heartbeat import Assignment, DesiredWorkerState
 from trilith.worker.heartbeat_thread import WorkerIdentity
+from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.preparation import prepare

@@ -22,9 +22,10 @@ from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.assigned_stream import AssignedStream
-from trilith.worker.batch_loop import BatchLoop, WorkerSettings
+from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.example_learners import ExampleLearner
 from trilith.worker.heartbeat import Assignment
+from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.learners import BatchLearner, Ready
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.quarantine import Quarantine

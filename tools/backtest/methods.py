@@ -16,8 +16,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard import Shard
 from trilith.tools.backtest.replay import first_label
-from trilith.worker.batch_loop import BatchLoop, WorkerSettings
-from trilith.worker.heartbeat import Assignment
+from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stages import Stages
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import Prepared
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
     from trilith.tools.backtest.replay import ReplayedLog
-    from trilith.worker.batch_loop import Passes
 
 # The number of examples that are read from the log's files at once.
 ROWS_AT_ONCE = 8_192
@@ -112,12 +110,12 @@ class WarmStart:
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
         settings = WorkerSettings(plan.train.metrics, grain=plan.train.grain or "batch")
         layout = plan.examples.features.layout
-        self._loop = BatchLoop(plan.make_model(), layout, _no_stream, settings, Stages(self._clock))
-        self._learner = self._loop.learner(self._client, Assignment(0, (), {}))
+        self._learners = LearnerFactory(plan.make_model(), layout, settings, Stages(self._clock))
+        self._learner = self._learners.make_learner(self._client)
         self._known = self._offset = 0
 
     def _train(self, rows: I64) -> None:
-        for ready in self._loop.readied(self._batches(rows), self._learner):
+        for ready in self._learners.readied(self._batches(rows), self._learner):
             self._learner.offer(ready)
             self._learner.advance()
             self._learner.collect()
@@ -152,7 +150,3 @@ def chunks(rows: I64, size: int = ROWS_AT_ONCE) -> Iterator[I64]:
     """Yield consecutive parts of `rows` with at most `size` elements each."""
     for begin in range(0, len(rows), size):
         yield rows[begin : begin + size]
-
-
-def _no_stream(*_: object) -> Passes:
-    return iter(())

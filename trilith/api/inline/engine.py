@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Block
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.learners import Learner, Ready
     from trilith.worker.ledger import Ledger
     from trilith.worker.state import WorkerState
     from trilith.worker.stream.preparation import Prepared
@@ -93,6 +92,7 @@ class InlineEngine:
         self._loop = BatchLoop(
             plan.make_model(), features.layout, self._open, settings, Stages(clock)
         )
+        self.learners = self._loop.learners
         frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
         self._stream = AssignedStream(
             Assignment(0, (), {}, state, continues=True),
@@ -126,14 +126,6 @@ class InlineEngine:
     def event_ts_us(self) -> int:
         """The latest event time trained on."""
         return self.shards[0].trained.event_ts_us
-
-    def learner(self) -> Learner:
-        """Return a learner for batches that the caller prepares and accounts for."""
-        return self._loop.learner(self.client, self._stream.assignment)
-
-    def readied(self, prepared: Prepared, learner: Learner) -> Ready:
-        """Convert a batch to the input format of the learner that learner() returns."""
-        return next(self._loop.readied([prepared], learner))
 
     def train(
         self,

@@ -45,7 +45,7 @@ class SingleRecords:
     def __init__(self, engine: InlineEngine) -> None:
         plan, examples = engine.plan, engine.plan.examples
         self._engine, self._shard = engine, engine.shards[0]
-        self._learner = engine.learner()
+        self._learner = engine.learners.make_learner(engine.client)
         self._columns = source_columns(examples, plan.train)
         time = examples.event_time
         self._time = time if isinstance(time, EventTimeSpec) else None
@@ -122,7 +122,7 @@ class SingleRecords:
         for one in prepared.records.rejected:
             found = "" if one.value is None else f" (found {one.value})"
             raise RecordsError(f"the record cannot be trained on: {one.reason}{found}")
-        return self._engine.readied(prepared, self._learner)
+        return next(self._engine.learners.readied([prepared], self._learner))
 
     def _prepared(self, records: MicroBatch) -> Prepared:
         plan = self._engine.plan

@@ -1,0 +1,150 @@
+"""Build the learner for a model and a worker's settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from trilith.model.models.recommender import Recommending
+from trilith.worker.alignment import (
+    MAX_WAIT_S,
+    AlignedLearner,
+    Alignment,
+)
+from trilith.worker.delayed_labels import DelayedLabels
+from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
+from trilith.worker.example_learners import example_learner, has_local_shard
+from trilith.worker.grain import Grain, trains_per_example
+from trilith.worker.heartbeat import BEAT_S, Assignment
+from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
+from trilith.worker.pipeline import PipelinedLearner
+from trilith.worker.recommender_learner import RecommenderLearner
+from trilith.worker.retrieval_sampler import RetrievalSampler
+from trilith.worker.step import Compensation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.model.features import FeatureLayout
+    from trilith.model.features.enricher import Enricher
+    from trilith.model.model import Model
+    from trilith.model.retrieval_logs import RetrievalLog
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.guard.settings import GuardSection
+    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.retrieval_sampler import Recommends
+    from trilith.worker.stages import Stages
+    from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.waiting_folder import WaitingFolder
+
+_WHOLE_STREAM = Assignment(0, (), {})
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """A worker's training settings. Most correspond to keys in the job file's `train` section.
+
+    quarantine: This worker's file for rejected records. If None, they are only counted.
+    staleness: How many pushes may be unacknowledged when a batch is pulled. 0 disables pipelining.
+    beat_s, state_every_s: The heartbeat interval, and the maximum age of the reported metrics.
+    lateness_us: The event-time lag at which an example counts as late.
+    max_unusable: The largest allowed fraction of rejected records.
+    learns_once: Whether to drop duplicate events.
+    compensates: Whether to correct stale gradients (ADR 0070).
+    make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
+    waiting: Set if labels are delayed. The folder for what was served until they arrive (ADR 0096).
+    """
+
+    metrics: MetricsSpec
+    quarantine: Path | None = None
+    grain: Grain = "batch"
+    prefetch_batches: int = 2
+    staleness: int = 0
+    passes: int = 1
+    beat_s: float = BEAT_S
+    state_every_s: float = 0.5
+    lateness_us: int | None = None
+    max_unusable: float | None = None
+    guard: GuardSection | None = None
+    learns_once: bool = False
+    enrichers: Sequence[Enricher] = ()
+    logs: tuple[RetrievalLog, ...] = ()
+    compensates: bool = False
+    batch_size: int = 1
+    max_drift_s: float | None = None
+    max_wait_s: float = MAX_WAIT_S
+    make_recommender: Callable[[], Recommends] | None = None
+    waiting: WaitingFolder | None = None
+
+
+class LearnerFactory:
+    """The one place that chooses and assembles learners. The model must not be shared."""
+
+    def __init__(
+        self, model: Model, layout: FeatureLayout, settings: WorkerSettings, stages: Stages
+    ) -> None:
+        self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
+        self.recommends = isinstance(model, Recommending)
+        make, k = settings.make_recommender, settings.metrics.ndcg_at
+        self._sampler = None if make is None else RetrievalSampler(make(), k)
+        # Whether the current learner trains one example at a time.
+        self._is_by_example = False
+
+    def make_learner(
+        self,
+        client: RoutingClient,
+        own: Assignment = _WHOLE_STREAM,
+        alignment: Alignment | None = None,
+    ) -> Learner:
+        """Return the learner for an assignment. Only one learner may be used at a time."""
+        inner, enrichers = self._learner(client, own), self._settings.enrichers
+        learner = inner if alignment is None else AlignedLearner(inner, alignment)
+        if isinstance(inner, RecommenderLearner):
+            learner = inner.planning(learner)
+        if self._sampler is not None:
+            learner = self._sampler.sampling(learner, client)
+        if self._settings.logs:
+            learner = LoggingLearner(learner, self._settings.logs)
+        delayed = None
+        if (waiting := self._settings.waiting) is not None:
+            delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
+        if enrichers or self._settings.learns_once or delayed is not None:
+            learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
+        return learner
+
+    def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
+        """Yield the batches in the form that the learner takes."""
+        if self.recommends or any(one.id_columns for one in self._settings.enrichers):
+            return without_lookups(batches)  # the IDs are not needed, or not known yet
+        if not learner.needs_lookups:
+            return flattened(batches, self._layout)
+        return with_lookups(batches, self._layout, flat=self._is_by_example)
+
+    def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
+        settings, stages, model = self._settings, self._stages, self._model
+        if isinstance(model, Recommending):
+            return RecommenderLearner(
+                model, client, own.generation, stages, settings.metrics.ndcg_at
+            )
+        compensation, is_alone = None, len(own.partitions) >= own.partitions_in_job
+        if settings.compensates and (settings.staleness or not is_alone):
+            fields = max(1, self._layout.things)
+            compensation = Compensation(fields, 1 if is_alone else settings.batch_size)
+        shards, is_local = len(client.shards), has_local_shard(client)
+        self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
+        if self._is_by_example:
+            return example_learner(
+                model, self._layout, client, own.generation, stages, compensation
+            )
+        if settings.staleness == 0:
+            return BatchLearner(model, client, own.generation, stages, compensation)
+        return PipelinedLearner(
+            model,
+            client,
+            staleness=settings.staleness,
+            generation=own.generation,
+            stages=stages,
+            compensation=compensation,
+        )
