@@ -76,10 +76,12 @@ def backtest(
     with exit_codes(str(job_file)):
         from trilith.base.clock import SystemClock
         from trilith.cli.compare import print_table
+        from trilith.cli.outcome import show_recipe
         from trilith.cli.report_file import write_page
         from trilith.cli.reporter import reporting
         from trilith.cli.signals import StopOnSignal
         from trilith.cli.terminal.console import console
+        from trilith.job.model_recipe import recipe_facts
         from trilith.job.warmup import warm_up
         from trilith.tools.backtest import run
         from trilith.tools.backtest.findings import findings
@@ -110,12 +112,14 @@ def backtest(
             notes.append("the log is too short for daily retraining; --every sets the period")
         found = findings(result, notes)
         title, table = backtest_title(plan.name, found), backtest_table(found)
+        recipe = recipe_facts(plan.recipe, plan.mode)
+        show_recipe(console(), recipe)
         print_table(title, table)
         console().print(table.caption, style="dim", soft_wrap=True)
         for line in (*(f"note: {note}" for note in found.notes), found.verdict):
             typer.echo(line)
         if json_file is not None:
-            whole = {"job": plan.name, **found.to_dict()}
+            whole = {"job": plan.name, **found.to_dict(), "recipe": recipe}
             write_output(json_file, json.dumps(whole, indent=2) + "\n")
         if not no_report or report is not None:
             usual = Path("runs", plan.name, "backtest.html")

@@ -47,8 +47,9 @@ def validate(
     """Check a job file, its data and its checkpoint store for errors that would stop training.
 
     Each problem is reported with its file, line and key, and the allowed values. Unless you give --no-data,
-    the command parses samples from across the data as training would. If the store has a checkpoint, the
-    command also reports how the job's features have changed since.
+    the command parses samples from across the data as training would. The printed recipe can depend on the
+    first records, so it may differ with --no-data. If the store has a checkpoint, the command also reports
+    how the job's features have changed since.
 
     \b
     Examples:
@@ -68,16 +69,16 @@ def validate(
 
     with exit_codes(str(job_file), as_json=as_json):
         job = load_job(job_file)
-        fitted = check_plan(
-            resolve(job, source=NoSource(), store=store), ResumeSpec(None, tuple(reset or ()))
-        )
+        has_data = data and not awaits_first_events(job)
+        plan = resolve(job, source=None if has_data else NoSource(), store=store)
+        fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
         screen = console(quiet=as_json)
         _show(screen, fitted.plan, job.settings.model)
         for line in (*fitted.changes, *fitted.plan.warnings):
             screen.print(line, soft_wrap=True)
         found = None
-        if data and awaits_first_events(job):
+        if data and not has_data:
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
             for note in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
                 screen.print(f"  {note}", soft_wrap=True)
@@ -86,12 +87,11 @@ def validate(
             from trilith.ingest.sources.staged import StagedSource
             from trilith.job.data_notes.data_facts import data_facts
 
-            opened = resolve(job)
             # The default spinner uses characters that an ASCII terminal lacks.
             with console(stderr=True).status("checking the data", spinner="line"):
-                found = data_facts(opened)
-            if isinstance(opened.source, StagedSource):
-                until = formatting.instant(opened.source.until_us)
+                found = data_facts(fitted.plan)
+            if isinstance(plan.source, StagedSource):
+                until = formatting.instant(plan.source.until_us)
                 screen.print(f"stages  history up to {until} UTC, then the live stream")
             _show_data(screen, found)
     if as_json:
@@ -129,6 +129,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     from rich.text import Text
 
     from trilith.base import formatting
+    from trilith.cli.outcome import show_recipe
     from trilith.job.facts import (
         admin_facts,
         cluster_facts,
@@ -143,20 +144,15 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         table_facts,
         unique_facts,
     )
-    from trilith.worker.grain import trains_per_example
+    from trilith.job.model_recipe import recipe_facts
 
     def line(heading: str, text: str) -> None:
         screen.print(Text.assemble((heading, "bold"), "  ", text), soft_wrap=True)
 
     train, serve = plan.train, plan.serve
-    grain = (
-        "example by example"
-        if trains_per_example(train.grain, len(plan.shards), is_local=True)
-        else f"batches of {train.batch_size:,}"
-    )
     line(
         plan.name,
-        f"{grain}, {len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
+        f"{len(plan.shards)} shard(s), {serve.replicas} replica(s), model sync every "
         f"{formatting.seconds(serve.sync_interval_s)}",
     )
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
@@ -175,6 +171,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         )
     screen.print(features)
     line("model", model_facts(plan, model))
+    show_recipe(screen, recipe_facts(plan.recipe, plan.mode))
     if counted := statistics_facts(plan):
         line("statistics", counted)
     for table in table_facts(plan):
@@ -279,10 +276,12 @@ def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
     from dataclasses import asdict, replace
 
     from trilith.job import facts
+    from trilith.job.model_recipe import recipe_facts
 
     plan, rejection = fitted.plan, None if found is None else found.rejection
     return {
         "job": plan.name,
+        "recipe": recipe_facts(plan.recipe, plan.mode),
         "features": [asdict(one) for one in facts.feature_facts(plan)],
         "tables": [asdict(one) for one in facts.table_facts(plan)],
         "names": [feature.name for feature in plan.examples.named],

@@ -17,9 +17,12 @@ from trilith.cluster.verdict import (
     label_row,
 )
 from trilith.cluster.worker_skew import WorkerSkew
+from trilith.job.model_recipe import recipe_text
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from rich.console import Console
 
 
 _REASONS_SHOWN = 5
@@ -36,6 +39,7 @@ _NUMBER_METRICS = (
 def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
     """Print a run's results, and write them to `json_file` if given. Raises RunError."""
     screen = console()
+    show_recipe(screen, found["recipe"])
     for table in (outcome_table(found), *group_tables(found)):
         screen.print(table)
     style = {True: "green", False: "bold red", None: ""}[found["verdict_good"]]
@@ -49,6 +53,10 @@ def show_outcome(found: dict[str, Any], json_file: Path | None) -> None:
         screen.print(notice, soft_wrap=True, highlight=False, markup=False)
     if json_file is not None:
         write_output(json_file, json.dumps(found, indent=2, allow_nan=False) + "\n")
+
+
+def show_recipe(screen: Console, facts: dict[str, Any]) -> None:
+    screen.print(Text.assemble(("recipe\n", "bold"), recipe_text(facts)), soft_wrap=True)
 
 
 def outcome_table(found: dict[str, Any]) -> Table:

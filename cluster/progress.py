@@ -34,7 +34,7 @@ class RunProgress:
     history: The progress through the historical data, until training reaches the live stream.
     held: Why the anomaly guard blocks publishing. stall: Why training is stalled although data is waiting.
     retrieval: The top-k metrics of a job that recommends. has_labels: False if it has no other metrics.
-    loop: The metrics of what a closed loop earns, by name.
+    loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.recipe_facts().
     """
 
     elapsed_s: float
@@ -77,6 +77,7 @@ class RunProgress:
     catalog_updates: int = 0
     loop: Mapping[str, float | None] = field(default_factory=dict)
     loop_problem: LoopProblem | None = None
+    recipe: Mapping[str, object] = field(default_factory=dict)
 
     @property
     def finished(self) -> bool:

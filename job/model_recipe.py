@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, structs, to_builtins
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     import pyarrow as pa
 
@@ -111,3 +111,29 @@ class RecipeInputs:
     def version(self) -> int:
         """The version of the rules that apply. A new model shares its base model's statistics, and so its rules."""
         return (self.stored or self.base or ModelRecipe()).version
+
+
+def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
+    """Return the decisions that have a reason, by name, as JSON-compatible values."""
+    of_mode = {} if mode is None else {"updates": mode.updates, "batch_size": mode.batch_size}
+    return {
+        name: {**to_builtins(one), "summary": _summary(one.value)}
+        for name, one in (structs.asdict(recipe) | of_mode).items()
+        if isinstance(one, Decision) and one.reason
+    }
+
+
+def recipe_text(facts: Mapping[str, Any]) -> str:
+    """Format the result of recipe_facts() as indented lines."""
+    width = max((len(one["summary"]) for one in facts.values()), default=0)
+    return "\n".join(
+        f"  {name.replace('_', ' '):<13}{one['summary']:<{width}}  {one['reason']}"
+        + (f" ({one['key']})" if one["key"] else "")
+        for name, one in facts.items()
+    )
+
+
+def _summary(value: object) -> str:
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return "none" if value is None else str(value)

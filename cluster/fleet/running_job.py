@@ -26,6 +26,7 @@ from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.cluster.worker_skew import WorkerSkew
+from trilith.job.model_recipe import recipe_facts
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -247,6 +248,7 @@ class RunningJob:
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
             examples=0 if stream is None else stream.examples,
+            recipe=recipe_facts(job.plan.recipe, job.plan.mode),
             examples_before=self._examples_before,
             examples_per_s=(
                 sum(worker.examples_per_s for worker in workers) if state == "training" else None

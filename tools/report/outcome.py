@@ -60,6 +60,7 @@ def outcome(
         "quarantined": sum(progress.quarantined.values()),
         "event_ts_us": progress.event_ts_us,
         "quarantined_by_reason": dict(progress.quarantined),
+        "recipe": progress.recipe,
         "windows": _windows(windows, metrics),
         "freshness": None if freshness is None else freshness.to_dict(),
         "freshness_verdict": describe_freshness(freshness),

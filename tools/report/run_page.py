@@ -16,6 +16,7 @@ from trilith.cluster.verdict import (
     label_metrics,
     label_row,
 )
+from trilith.job.model_recipe import recipe_text
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
 
@@ -61,7 +62,10 @@ def run_page(
             and not isinstance(value, bool)
             and (name != "event_ts_us" or run.record_us is None)  # simulated times mean nothing
         ),
-        sources=(("The job file", run.job_text),),
+        sources=(
+            ("The model recipe", recipe_text(run.final.recipe)),
+            ("The job file", run.job_text),
+        ),
     )
 
 

@@ -63,7 +63,9 @@ if TYPE_CHECKING:
     from trilith.serving.requests import FeatureValue
 
 # The members of `trilith train --json` that describe a run rather than a model.
-_OF_A_RUN = frozenset({"job", "windows", "elapsed_s", "examples_before", "examples_per_s"})
+_OF_A_RUN = frozenset(
+    {"job", "recipe", "windows", "elapsed_s", "examples_before", "examples_per_s"}
+)
 # The metrics of parallel training, which the report of a Model leaves out.
 _OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
 _Method = TypeVar("_Method", bound="Callable[..., Any]")

@@ -18,6 +18,7 @@ from trilith.cluster.worker_skew import WorkerSkew
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
 from trilith.ingest.stream.events import recognise
+from trilith.job.model_recipe import recipe_facts
 from trilith.job.opening.source import NoSource
 from trilith.job.opening.stream import open_stream
 from trilith.ps.client import RoutingClient
@@ -185,6 +186,7 @@ class InlineEngine:
         return RunProgress(
             elapsed_s=0.0,
             examples=ledger.examples,
+            recipe=recipe_facts(plan.recipe, plan.mode),
             examples_before=0,
             examples_per_s=None,
             event_ts_us=self.event_ts_us,
