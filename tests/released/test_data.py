@@ -15,6 +15,7 @@ import trilith
 from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
+from tests.e2e.test_recipe import description_in, recipe_in
 from tests.released.archives import records_of, unpacked
 from tests.released.commands import learned, scores, verify
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
@@ -192,6 +193,35 @@ def test_labels_that_wait_in_a_released_store_get_the_served_predictions(tmp_pat
     served = [float(row["probability"]) for row in rows(tmp_path / "served.csv")]
     assert served[: len(said["waiting"])] == pytest.approx(said["waiting"], abs=1e-6)
     verify(tmp_path / "stores" / "delayed")
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "has_slates", "stacks"),
+    [
+        ("499ec90", "stateful", False, False),
+        ("cf08d55", "delayed", False, True),
+        ("cf08d55", "loop", True, False),
+    ],
+)
+def test_a_released_store_resumes_with_its_old_recipe(
+    release, name, has_slates, stacks, tmp_path
+) -> None:
+    unpacked(release, tmp_path)
+    store, job = tmp_path / "stores" / name, tmp_path / f"{name}.yaml"
+    before = description_in(store)
+    assert before.recipe is None
+    if name == "loop":
+        assert run("join", job, "--to-end").exit_code == 0
+    inferred = learned(tmp_path, name)["recipe"]
+    assert (bool(inferred["slates"]["value"]), inferred["stacking"]["value"]) == (
+        has_slates,
+        stacks,
+    )
+    assert recipe_in(store)["version"] == 1
+    assert learned(tmp_path, name)["recipe"] == inferred
+    trilith.load(job).save(tmp_path / "saved")
+    for after in map(description_in, (store, tmp_path / "saved" / "store")):
+        assert (after.features, after.dense.keys()) == (before.features, before.dense.keys())
 
 
 def test_a_released_store_opens_without_its_job_file(tmp_path: Path) -> None:

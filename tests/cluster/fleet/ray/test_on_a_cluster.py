@@ -25,6 +25,7 @@ from tests.conditions import until
 from tests.e2e import shop
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
+from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported, saved_recipe
 from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
 from tests.more import more
 from tests.ray_cluster import NUM_CPUS
@@ -235,6 +236,13 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
         assert getattr(outcome.progress, name) == getattr(expected, name), name
     assert outcome.progress.finished
     assert not outcome.progress.stopped
+
+
+def test_a_cluster_stores_the_recipe_of_model_fit(cluster: Cluster, tmp_path: Path) -> None:
+    found = reported("train", job_in(tmp_path, **SLATES), "--cluster", cluster.address)
+    expected = saved_recipe(fitted(**SLATES["train"]), tmp_path / "saved")
+    assert recipe_in(tmp_path / "store") == expected
+    assert found["statistics"]["value"] == expected["statistics"]["value"]
 
 
 def test_a_shard_that_dies_as_the_job_ends_is_trained_to_the_end_again(
