@@ -59,6 +59,7 @@ def validate(
     """
     from trilith.cli.terminal.console import console
     from trilith.cluster.coordinator.recovery import check_plan
+    from trilith.ingest.errors import SourceError
     from trilith.job import load_job
     from trilith.job.opening.feedback import check_feedback_path
     from trilith.job.opening.join import awaits_first_events
@@ -70,13 +71,19 @@ def validate(
     with exit_codes(str(job_file), as_json=as_json):
         job = load_job(job_file)
         has_data = data and not awaits_first_events(job)
-        plan = resolve(job, source=None if has_data else NoSource(), store=store)
+        missing = None
+        try:
+            plan = resolve(job, source=None if has_data else NoSource(), store=store)
+        except SourceError as error:  # describe the job before reporting this
+            plan, missing = resolve(job, source=NoSource(), store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
         screen = console(quiet=as_json)
         _show(screen, fitted.plan, job.settings.model)
         for line in (*fitted.changes, *fitted.plan.warnings):
             screen.print(line, soft_wrap=True)
+        if missing is not None:
+            raise missing
         found = None
         if data and not has_data:
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)

@@ -121,7 +121,7 @@ def test_copies_of_a_model_keep_the_roles_that_came_from_its_data(tmp_path):
     ):
         assert saved_recipe(one, tmp_path / str(at)) == recipe
     swapped = [{**one, "user": one["item"], "item": one["user"]} for one in LOG]
-    train(shop_job(tmp_path, swapped, **MODEL | SLATES, init_from={"url": str(store)}))
+    train(shop_job(tmp_path, swapped, **MODEL | SLATES, init_from={"store": str(store)}))
     assert recipe_in(tmp_path / "store") == recipe
 
 
