@@ -47,6 +47,8 @@ checks a job, and its messages say what to change. `*` stands for any feature, t
 - **Batch-only models** are dcn, torch and the recommender. Only deepfm and torch support several labels.
 - **Stateful features** are statistics, histories and stored attributes (`attribute_of`).
 - **Event time** comes from **timestamps** or from `records_per_s`. **Guard alarms** are all `guard` keys but `columns`.
+- **Quantization** is `served_as`, and the **frozen baseline** is `train.metrics.frozen` or `frozen_share`.
+- **File settings** are all `source` keys but `lateness` and `unique`.
 - A **host** is the job that serves a challenger. A **DataFrame** is any table in memory.
 """
 

@@ -80,6 +80,7 @@ REJECTED = {
         "quantization": "a bandit's rows need float32",
         "cluster.staleness > 0": "a bandit's worker must read its own latest updates",
         "second table": "a bandit has its own tables",
+        "ONNX export": "a bandit does not support ONNX export; export it with --format parquet",
         "Model.embeddings": "a bandit has no embeddings; use predict or choose",
     },
     "recommender": {
@@ -274,7 +275,7 @@ IGNORED = {
         "train.workers > 1, quantization": "each model is trained and scored by one worker, in float32",
     },
     "Model": {
-        "train.workers > 1, train.standbys > 0, cluster, guard alarms, "
+        "train.workers > 1, train.standbys > 0, cluster, guard.window|warm_up|on_alarm|webhook, "
         "quantization, several servers": "it applies to the job that save() writes, not to the Model",
     },
     "Model and DataFrame": {

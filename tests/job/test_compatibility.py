@@ -120,6 +120,7 @@ several tables: *tables
 several shards: {train: {shards: 2}}
 batch updates: {train: {grain: batch}}
 guard alarms: {guard: {on_alarm: hold}}
+guard.window|warm_up|on_alarm|webhook: {guard: {on_alarm: hold}}
 frozen baseline: {train: {metrics: {frozen: 2h}}}
 several servers: {serve: {replicas: 2}}
 file settings: {source: {order_by: z}}
