@@ -78,8 +78,9 @@ class Graph:
         self._graph = self._onnx.GraphProto(name="trilith")
 
     def input(self, name: str, dtype: type, *shape: int | str) -> Value:
-        """Declare a graph input. `shape` excludes the batch axis."""
-        self._graph.input.append(self._described(name, dtype, shape))
+        """Declare a graph input, unless it exists. `shape` excludes the batch axis."""
+        if all(one.name != name for one in self._graph.input):
+            self._graph.input.append(self._described(name, dtype, shape))
         return Value(self, name)
 
     def node(self, operator: str, *inputs: Any, **attributes: Any) -> Value:

@@ -50,6 +50,10 @@ class HeadsLoss(Loss):
         # The name encodes the heads, so a checkpoint only resumes with the same heads.
         self.variable = "labels." + ",".join(f"{head.name}:{head.loss.name}" for head in heads)
 
+    @property
+    def logistic_labels(self) -> list[str]:
+        return [head.name for head in self._heads if head.loss.logistic_labels]
+
     def of_head(self, place: int) -> Loss:
         return self._heads[place].loss
 

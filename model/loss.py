@@ -63,6 +63,11 @@ class Loss:
     variable: str = BASE_RATE
     heads: tuple[str, ...] = ()
 
+    @property
+    def logistic_labels(self) -> list[str]:
+        """The labels that have the plain logistic loss. The name of a model's only label is empty."""
+        return [""] if self.name == Loss.name else []
+
     def predictions(self, logits: F32) -> F32:
         """Convert logits to predictions on the label's scale, as a new float32[n] array."""
         return sigmoid(logits)

@@ -19,7 +19,14 @@ from trilith.model.normalised import BaseRate, Normaliser
 from trilith.model.platt import CalibrationStage
 from trilith.model.scratch import SavedForward
 from trilith.model.stacking import StackingStage, StatisticsFilter
-from trilith.model.stage import InputStage, OffsetStage, OutputStage, PipelineSpec, Stage
+from trilith.model.stage import (
+    InputStage,
+    LabelStage,
+    OffsetStage,
+    OutputStage,
+    PipelineSpec,
+    Stage,
+)
 from trilith.model.tiers import BaseModelStage
 
 if TYPE_CHECKING:
@@ -59,7 +66,7 @@ class Pipeline:
         self.inputs: list[InputStage] = []
         self.offsets: list[OffsetStage] = []
         self.outputs: list[OutputStage] = []
-        layout = spec.layout
+        layout, heads, corrected = spec.layout, spec.loss.heads, spec.loss.logistic_labels
         for kind in (kind for kind in kinds if kind.is_used(spec)):
             if issubclass(kind, InputStage):
                 self.inputs.append(kind(replace(spec, layout=layout)))
@@ -67,11 +74,13 @@ class Pipeline:
             elif issubclass(kind, OffsetStage):
                 self.offsets.append(kind(spec))
             elif issubclass(kind, OutputStage):
-                self.outputs.append(kind(spec))
+                for one in corrected:
+                    self.outputs.append(LabelStage(kind(spec), heads, one) if heads else kind(spec))
         self.core, self.core_layout = make_core(layout), layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
+        self._linear = {f"{one}.{LINEAR}" if heads else LINEAR for one in corrected if unweighted}
         self._base_rate = BaseRate(spec.loss, spec.initial_bias)
         self._shift = np.float32(spec.shift)
         self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()
@@ -161,8 +170,8 @@ class Pipeline:
         """Return the gradients for the errors of forward_core(), with all updates except those of finish()."""
         inputs, (logits, updates) = self._pending.take()
         found = self.core.backward(self._base_rate.by_score(dlogits, inputs.dense))
-        if len(self._unweighted):
-            found.dense[LINEAR][1 + self._unweighted] = 0
+        for name in self._linear & found.dense.keys():
+            found.dense[name][1 + self._unweighted] = 0
         updates |= self._base_rate.update(logits, inputs)
         for stage in self.offsets:
             updates |= stage.update(inputs.dense)

@@ -43,13 +43,17 @@ class Stacking:
     """The division of a job's numeric inputs between its model and the regression.
 
     layout: The job's layout. has_layers: Whether the model has hidden layers.
+    required: The statistics that the model reads, if they are prescribed.
     """
 
     layout: FeatureLayout
     statistics: Statistics
     has_layers: bool
+    required: frozenset[str] = frozenset()
 
     def _is_for_model(self, one: Statistic) -> bool:
+        if self.required:
+            return one.name in self.required
         if one.measure == "mean":
             return True
         if self.has_layers and self.statistics.depend_on_slate:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from trilith.model.assemble import select
+from trilith.model.graph import joined
 from trilith.model.loss import LOGISTIC, Loss
 
 if TYPE_CHECKING:
@@ -38,7 +42,7 @@ class PipelineSpec:
 class Stage:
     """A step before or after the core. Its state, if any, is the dense variable `variable`. Not thread-safe."""
 
-    name: ClassVar[str]
+    name: str
 
     def __init__(self, spec: PipelineSpec) -> None:
         self.layout, self.variable = spec.layout, self.name
@@ -86,7 +90,10 @@ class OffsetStage(Stage, ABC):
 
 
 class OutputStage(Stage, ABC):
-    """A stage that corrects logits, given the untransformed inputs. The core trains without the correction."""
+    """A stage that corrects the logits of one label with the logistic loss, given the untransformed inputs.
+
+    The core trains without the correction.
+    """
 
     # Whether the stage, if it is the first, fits delayed labels to the logits from before the batch. The logits
     # of per-example training reflect the batch's earlier labels, which served logits did not.
@@ -103,3 +110,33 @@ class OutputStage(Stage, ABC):
     @abstractmethod
     def graph(self, logits: Value, given: GraphInputs) -> Value:
         """Add apply() to an ONNX graph."""
+
+
+class LabelStage(OutputStage):
+    """Runs an output stage on one label of a multi-task model, with the variable `STAGE:LABEL`."""
+
+    def __init__(self, stage: OutputStage, labels: Sequence[str], label: str) -> None:
+        self._stage, self._at, self._width = stage, labels.index(label), len(labels)
+        self.name, self.layout = stage.name, stage.layout
+        self.variable = stage.variable = f"{stage.name}:{label}"
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        return self._stage.dense_shapes()
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        found = logits.copy()
+        found[:, self._at] = self._stage.apply(logits[:, self._at], given)
+        return found
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        rows = np.flatnonzero(~np.isnan(batch.labels[:, self._at]))
+        own = replace(batch, labels=batch.labels[:, self._at])
+        if len(rows) < batch.size:
+            own = select(own, rows)
+        return self._stage.update(logits[rows, self._at], own, dense) if len(rows) else {}
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        columns = [logits.columns(at, at + 1) for at in range(self._width)]
+        columns[self._at] = self._stage.graph(columns[self._at], given)
+        return joined(columns)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from trilith.job.model_recipe import Decision, ModelRecipe
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
+from trilith.model.features.statistic import VIEW
 from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
@@ -96,9 +97,22 @@ class Defaults:
             return partial(make_core, layout)
         options = {name: one for name, one in stages.items() if one is not None}
         if statistics and self.recipe.stacking.value:
-            options[STACKING] = Stacking(layout, statistics, self._model.has_layers)
+            required = self._module_inputs(statistics) if self._model.loads else frozenset()
+            options[STACKING] = Stacking(layout, statistics, self._model.has_layers, required)
         spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
         return partial(Pipeline, make_core, spec)
+
+    def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
+        """Return the statistics that a user's module gets without stacking, because its code may name them."""
+        reads_all = statistics.depend_on_slate or getattr(self.job.settings.statistics, "of", None)
+        return frozenset(
+            one.name
+            for one in statistics.inputs
+            if reads_all
+            or one.measure == "mean"
+            or (one.measure == "rate" and one.window_s in statistics.windows_s[-2:])
+            or (one.measure, one.outcome, one.window_s) == ("count", VIEW, statistics.windows_s[-1])
+        )
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
         """Return a table's optimizer from the job file, or the default."""

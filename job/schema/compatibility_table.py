@@ -28,6 +28,10 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "regression": f"label.loss: {_NUMERIC}",
     "fake negatives": ("label", lambda one: one.get("loss") in _FAKE.split("|")),
     "fake negatives in labels": ("labels", lambda each: each[0].get("loss") in _FAKE.split("|")),
+    "only non-logistic labels": (
+        "labels",
+        lambda each: all(one.get("loss", "logistic") != "logistic" for one in each),
+    ),
     "label delay": "label.delay, label.known_at, labels.*.delay, labels.*.known_at",
     "different delays": ("labels", lambda each: len({one.get("delay") for one in each}) > 1),
     "two known_at": ("labels", lambda each: len({x.get("known_at") for x in each} - {None}) > 1),
@@ -114,7 +118,6 @@ REJECTED = {
         "train.initial_bias": "the base model gives the initial prediction",
         "serve.processes > 1, serve.parts > 1": "with a base model, each server has one process and all "
         "embeddings; leave it out, and raise replicas",
-        "calibration": "calibration cannot be combined with a base model",
         "ONNX export": "a model on top of a base model does not support ONNX export; use --format parquet",
     },
     "model.kind: fm and features.*.kind: vector|text, features.*.pooling: attention": {
@@ -126,7 +129,6 @@ REJECTED = {
         "label": "this section is for jobs with one label, but the job also sets `labels`; keep one of them",
         "Kalman": "kalman supports only one label; leave it out, or choose another optimizer",
         "single-label model": "this model kind supports only one label; use deepfm for several labels",
-        "calibration": "calibration needs a single label",
         "train.grain: example": "models with several labels train on batches",
     },
     "labels, regression": {
@@ -136,7 +138,9 @@ REJECTED = {
     "regression, fake negatives, model.kind: counting": {
         "downsampling": "only predictions with the logistic loss can be corrected for dropped negatives",
     },
-    "regression, fake negatives": {"calibration": "calibration needs the logistic loss"},
+    "regression, fake negatives, only non-logistic labels": {
+        "calibration": "calibration needs a label with the logistic loss"
+    },
     "model.kind: dcn, optimizer without confidence": {
         "serve.uncertainty": "uncertainty needs a linear weight for each ID, and an optimizer that tracks its "
         "confidence; use logistic, fm or deepfm with kalman, ftrl or adagrad",

@@ -141,7 +141,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     calibration: CalibrationSection | None = key(
-        "Calibrates predictions online against recent labels, optionally per segment. If null, "
+        "Calibrates each label with the logistic loss online, optionally per segment. If null, "
         "predictions are not adjusted.",
         {"by": "device", "values": ["phone", "tablet", "web"]},
         default=None,

@@ -89,6 +89,7 @@ labels: &two {labels: [{column: label}, {column: z}], label: null, model: {kind:
 different delays: {labels: [{column: label, delay: 1h}, {column: z}]}
 two known_at: {<<: *two, labels: [{column: label, known_at: a}, {column: z, known_at: b}]}
 fake negatives in labels: {<<: *two, labels: [{column: label, loss: fake_negative_weighted}, {column: z}]}
+only non-logistic labels: {<<: *two, labels: [{column: label, loss: poisson}, {column: z, loss: squared}]}
 single-label model: {model: {kind: fm}}
 batch-only model: {model: {kind: dcn}}
 regression: {label: {loss: squared}}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -10,6 +12,7 @@ from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.calibration import NegativeSampling
 from trilith.model.candidates import Candidates
 from trilith.model.features import Categorical, FeatureSpec
+from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
 from trilith.model.platt import SCALING, PlattScaling
@@ -19,6 +22,8 @@ from trilith.ps.shard_spec import ShardSpec
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe
+from trilith.ps.stream import Span
+from trilith.worker.step import step_of
 
 SPEC = FeatureSpec((Categorical("item", "item", 1), Categorical("device", "device", 2)))
 PHONE, WEB, OTHER = (2 << 48 | number for number in (3, 5, 9))
@@ -124,3 +129,20 @@ def test_candidates_are_scaled_as_examples_are(devices: list[int]) -> None:
     )
     plain = build_model("logistic", SPEC.layout, {}).forward(inputs)
     assert not np.allclose(model.forward(inputs), plain)
+
+
+def test_a_batch_with_an_outlier_gets_calibrated_predictions() -> None:
+    layout = replace(SPEC.layout, numbers=("price",))
+    model = pipeline_of(build_model("logistic", layout), layout, 0.0, platt_scaling=PlattScaling())
+    prices = np.array([[0], [np.inf], [0], [0]], np.float32)
+    batch = replace(
+        batch_of([WEB] * 4, np.ones(4, np.float32)), dense=prices, spans=(Span("", 0, 4),)
+    )
+    lookups = LookupBuilder(layout.tables).build(batch)
+    rows = {table: np.zeros((len(one.fids), 1), np.float32) for table, one in lookups.items()}
+    offset = np.array([[100, np.log(4), 0, 1, 0]], np.float32)
+    step = step_of(model, batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset})
+    assert step.spoilers.tolist() == [1]
+    assert step.probabilities == pytest.approx([0.8] * 4)
+    # Only the other three examples count as evidence.
+    assert step.dense[SCALING][0, 0] == pytest.approx(3 * 0.8 * 0.2)

@@ -309,6 +309,6 @@ def _norm(gradients: Mapping[str, F32]) -> float:
     flat = (
         one.reshape(-1)
         for name, one in gradients.items()
-        if name not in _STATISTICS and not name.startswith((_OF_LABELS, BUFFER))
+        if name.partition(":")[0] not in _STATISTICS and not name.startswith((_OF_LABELS, BUFFER))
     )
     return float(np.sqrt(sum(float(one @ one) for one in flat)))

@@ -1,0 +1,203 @@
+"""Any combination of stages gives the same predictions in training and on every inference path."""
+
+import json
+import shutil
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import trilith
+from tests.cluster.recipes import rows, run
+from tests.e2e.exported import check_export
+from tests.e2e.processes import ROOT
+from tests.e2e.shop import FIRST_S, ITEM, USER, query, records, shop_job, stored, train
+from tests.e2e.tiers import newest_number
+from tests.more import more
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.cluster.admin.offline import OfflineStore
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job
+from trilith.job.plan import TrainedModel
+from trilith.job.planner import resolve
+from trilith.model.model import DenseShape
+from trilith.model.pipeline import STAGES
+from trilith.model.stage import InputStage, OutputStage
+from trilith.model.tiers import BASE, number_of
+from trilith.ps.optimizers import RunningMean
+from trilith.ps.store.description import describe
+from trilith.serving.predict.fast_path import FastPathReader
+from trilith.serving.requests import named_request
+
+pytestmark = pytest.mark.system
+
+BATCH = 300
+# Every third record lacks the label `odd`, and so does the whole first batch.
+LONGER = [
+    one | {"odd": one["user"] % 2 if at % 3 and at >= BATCH else None}
+    for at, one in enumerate(records(5 * BATCH))
+]
+RECORDS = LONGER[:-BATCH]
+FM, DEEP = {"kind": "fm", "dim": 2}, {"kind": "deepfm", "dim": 2, "hidden": [4]}
+CORRECTED = {"statistics": "auto", "calibration": {"by": "user", "values": [1, 2]}}
+LABELS = [{"column": "click"}, {"column": "spent", "loss": "poisson"}, {"column": "odd"}]
+
+
+def job_in(folder, shown=RECORDS, shards=1, **keys):
+    folder.mkdir(exist_ok=True)
+    features = [USER, ITEM, {"name": "age", "kind": "numeric"}]
+    settings = {"batch_size": BATCH, "shards": shards}
+    return shop_job(folder, shown, features=features, train=settings, **keys)
+
+
+def variables(job):
+    return stored(job).replica.read({}).dense
+
+
+def check_every_path(folder, **keys):
+    """Train a job in two runs, compare all paths with Predict, and return the job file."""
+    job = job_in(folder, RECORDS[:-BATCH], **keys)
+    train(job)
+    predictor, seen = stored(job).predictor(SystemClock()), []
+    check_inference(job, predictor)
+    resumed, _ = train(job_in(folder, **keys), on_batch=lambda _, *found: seen.append(found))
+    assert resumed == train(job_in(folder / "whole", **keys))[0]
+    [(batch, trained)] = seen
+    served = predictor.make_model().loss.predictions(predictor.logits(replace(batch, labels=None)))
+    # Per-example training changes the weights after the first example.
+    np.testing.assert_allclose(trained[0], served[0], atol=1e-5)
+    return job
+
+
+def check_inference(job, predictor):
+    context, items = {"user": 1, "age": 3}, [{"item": "i7"}, {"item": "new"}]
+    expected = predictor.predict(query(predictor, context, items))
+    reader = FastPathReader(predictor.spec, 10, 1_000)
+    request = reader.decode(named_request(context, items).SerializeToString())
+    fast = predictor.predict_features(reader.features(request, FIRST_S * 1_000_000))
+    file, out = job.with_name("new.jsonl"), job.with_name("scored.csv")
+    file.write_text("".join(json.dumps(context | one) + "\n" for one in items))
+    result = run("score", job, file, "--out", out)
+    assert result.exit_code == 0, result.output
+    for label, values in (expected.heads or {"": expected.probabilities}).items():
+        assert fast.heads.get(label, fast.probabilities) == pytest.approx(values, abs=1e-5)
+        explained = predictor.explain(query(predictor, context, items[:1]), label)
+        assert explained.probability == pytest.approx(values[0], abs=1e-5)
+        [column] = (name for name in rows(out)[0] if (label or "probability") in name)
+        scored = [float(row[column]) for row in rows(out)]
+        assert scored == pytest.approx(values, abs=1e-5)
+
+
+class Tripled(InputStage):
+    name = "tripled"
+
+    @classmethod
+    def is_used(cls, _spec):
+        return True
+
+    def apply(self, numbers, _dense, _updates):
+        return numbers * 3
+
+    def graph(self, numbers, _dense):
+        return numbers * 3.0
+
+
+class PlusMeanLabel(OutputStage):
+    name = "mean_label"
+
+    @classmethod
+    def is_used(cls, _spec):
+        return True
+
+    def dense_shapes(self):
+        return {self.variable: DenseShape((2,), optimizer=RunningMean(group=2, horizon=1e6))}
+
+    def apply(self, logits, given):
+        return logits + given.dense[self.variable][1]
+
+    def update(self, _logits, batch, _dense):
+        return {self.variable: np.array([batch.size, batch.labels.mean()], np.float32)}
+
+    def graph(self, logits, given):
+        return logits + given.dense[self.variable][1]
+
+
+@pytest.fixture
+def registry():
+    before = [*STAGES]
+    yield STAGES
+    STAGES[:] = before
+
+
+@pytest.mark.parametrize(("model", "shards"), [(FM, 1), (DEEP, 1), (FM, 2)])
+def test_registered_stages_run_on_every_path(tmp_path, registry, model, shards):
+    registry += [Tripled, PlusMeanLabel]
+    job = check_every_path(tmp_path, model=model, shards=shards)
+    check_export(job)
+    mean = np.mean([one["click"] for one in RECORDS])
+    assert variables(job)["mean_label"] == pytest.approx([len(RECORDS), mean], rel=1e-3)
+
+
+@pytest.mark.parametrize("stage", [Tripled, PlusMeanLabel])
+def test_a_registered_stage_runs_on_single_records(registry, stage):
+    def prediction():
+        features = [USER, {"name": "age", "kind": "numeric"}]
+        model = trilith.Model("logistic", label="click", features=features)
+        for one in RECORDS[:30]:
+            model.learn_one(one)
+        found = model.predict_one(RECORDS[0])
+        assert found == pytest.approx(model.predict(RECORDS[:1])[0], abs=1e-5)
+        return found
+
+    without = prediction()
+    registry.append(stage)
+    assert abs(prediction() - without) > 1e-3
+
+
+@pytest.mark.parametrize("shards", [2, *more([1])])
+def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
+    keys = {"model": DEEP, "label": None, "labels": LABELS, **CORRECTED}
+    job = check_every_path(tmp_path, shards=shards, **keys)
+    check_export(job)
+    dense = variables(job)
+    for stage in ("stacking", "platt_scaling"):
+        trained = {name for name in dense if name.startswith(stage) and dense[name].any()}
+        assert trained == {f"{stage}:click", f"{stage}:odd"}
+    predictor = stored(job).predictor(SystemClock())
+    assert "user age" in predictor.spec.layout.numbers
+    even, odd = predictor.predict(query(predictor, {}, [{"user": 4}, {"user": 5}])).heads["odd"]
+    assert odd > even + 0.3
+    train(job_in(tmp_path, LONGER, shards, **keys | {"statistics": None}))
+    assert "stacking:odd" not in variables(job)
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_both_stages_run_over_a_base_model_that_has_them_too(tmp_path, shards):
+    url = str(tmp_path / "base" / "store")
+
+    def publish_base(size):
+        train(file := job_in(tmp_path / "base", RECORDS[:size], model=DEEP, **CORRECTED))
+        OfflineStore.at(url).create_snapshot(f"after-{size}")
+        return {"job": str(file)}
+
+    keys = {"model": FM, "shards": shards, "base": publish_base(BATCH), **CORRECTED}
+    job = check_every_path(tmp_path, **keys)
+    assert all(variables(job)[name].any() for name in ("stacking", "platt_scaling"))
+    publish_base(2 * BATCH)
+    plan = resolve(load_job(job_in(tmp_path, LONGER, **keys)))
+    plan.make_model().spec.options[BASE].look()
+    with LocalRun(plan, clock=ManualClock(), serve=False) as resumed:
+        resumed.run()
+    assert number_of(variables(job)[BASE]) == newest_number(url)
+    check_inference(job, stored(job).predictor(SystemClock()))
+
+
+def test_a_stacked_module_keeps_the_inputs_that_it_has_in_an_unstacked_store(tmp_path):
+    shutil.copy(ROOT / "examples" / "rankers.py", tmp_path)
+    shutil.copytree(tmp_path, tmp_path / "whole")
+    keys = {"model": {"kind": "torch", "module": "rankers:DeepFm", "dim": 2}, "statistics": "auto"}
+    plan = resolve(load_job(check_every_path(tmp_path, **keys)))
+    released = replace(describe(plan.shards), recipe=None, dense={})
+    new, old = plan.make_model(), plan.fitted(TrainedModel(released)).make_model()
+    assert (len(new.outputs), len(old.outputs)) == (1, 0)
+    assert new.core_layout.numbers == old.core_layout.numbers != new.spec.layout.numbers
