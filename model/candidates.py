@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features import FeatureLayout
-    from trilith.model.model import Model
 
 
 class Candidates(NamedTuple):
@@ -71,19 +70,3 @@ class Candidates(NamedTuple):
         batch = Batch(n, columns, self.numbers, np.zeros(n, np.int64))
         table = fields[0].table
         return Inputs(batch, {table: lookup}, {table: self.rows}, self.dense)
-
-
-class CandidateModel(Protocol):
-    """A model with a fast path that processes the features shared by all candidate items only once."""
-
-    def forward_candidates(self, candidates: Candidates) -> F32:
-        """Return the same logits as forward(candidates.inputs()), up to float32 rounding."""
-        ...
-
-
-def forward_candidates(model: Model, candidates: Candidates) -> F32:
-    """Return the candidates' logits (float32[n] or [n, heads]), using the model's fast path if it has one."""
-    # Not isinstance(): with a protocol, that takes as long as a small forward pass.
-    if hasattr(model, "forward_candidates"):
-        return cast("CandidateModel", model).forward_candidates(candidates)
-    return model.forward(candidates.inputs())

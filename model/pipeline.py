@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from trilith.model.batch import Gradients, Inputs
-from trilith.model.candidates import forward_candidates
 from trilith.model.features import FeatureLayout
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
@@ -78,6 +77,8 @@ class Pipeline:
                     self.outputs.append(LabelStage(kind(spec), heads, one) if heads else kind(spec))
         self.core, self.core_layout = make_core(layout), layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
+        # A core may have a fast path that processes the features that candidates share only once.
+        self._fast = getattr(self.core, "forward_candidates", None)
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
         self._linear = {f"{one}.{LINEAR}" if heads else LINEAR for one in corrected if unweighted}
@@ -133,7 +134,8 @@ class Pipeline:
     def forward_candidates(self, candidates: Candidates) -> F32:
         dense = candidates.dense
         prepared = candidates.with_numbers(self.prepare(candidates.numbers, dense))
-        logits = self._base_rate.logits(forward_candidates(self.core, prepared), dense)
+        scores = self._fast(prepared) if self._fast else self.core.forward(prepared.inputs())
+        logits = self._base_rate.logits(scores, dense)
         if self._shift:
             logits += self._shift
         for offset in self.offsets:

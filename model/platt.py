@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -38,13 +38,6 @@ _LEAST_VARIANCE = 0.25
 # The largest change of the offset or the slope per batch.
 _LARGEST_MOVE = 1.0
 _LEAST_SLOPE, _LARGEST_SLOPE = -0.8, 4.0
-
-
-class Coefficients(NamedTuple):
-    """The logit factor and offset of each segment, both float32[1 + segments]."""
-
-    factors: F32
-    offsets: F32
 
 
 @dataclass(frozen=True)
@@ -86,10 +79,10 @@ class PlattScaling:
         found: I64 = np.where(self._fids[places] == fids, places + 1, 0)
         return found
 
-    def coefficients(self, known: F32) -> Coefficients:
+    def coefficients(self, known: F32) -> tuple[F32, F32]:
         """Return the factor and the offset that calibrate each segment's logits."""
         slopes = np.clip(known[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
-        return Coefficients(1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN])
+        return 1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN]
 
     def corrected(self, logits: F32, segments: I64, known: F32) -> F32:
         """Return calibrated logits (float32[n]). `logits` must already be corrected for negative sampling."""
@@ -154,7 +147,7 @@ class CalibrationStage(OutputStage):
         super().__init__(spec)
         self._scaling: PlattScaling = spec.options[SCALING]
         self._shift = np.float32(spec.shift)
-        self._last: tuple[F32, Coefficients] | None = None
+        self._last: tuple[F32, tuple[F32, F32]] | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {self.variable: self._scaling.dense_shape()}

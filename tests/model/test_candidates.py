@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 from tests.model.pipelines import pipeline_of
-from trilith.model.candidates import Candidates, forward_candidates
+from trilith.model.candidates import Candidates
 from trilith.model.features import Categorical, FeatureSpec, Numeric
 from trilith.model.models import build_model
+from trilith.model.pipeline import Pipeline
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -62,7 +63,7 @@ def test_logits_of_candidates_are_those_of_a_batch(kind: str, options: dict[str,
     for seed, size in enumerate((1, 2, 6, 7, 1_000, 3)):
         for shared in (0, 2, FIELDS):
             candidates = some_candidates(model, size, shared, seed)
-            found = forward_candidates(model, candidates).copy()
+            found = Pipeline.of(model).forward_candidates(candidates).copy()
             expected = model.forward(candidates.inputs())
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
 
@@ -71,4 +72,6 @@ def test_what_is_no_number_comes_through_all_layers() -> None:
     model = build_model("deepfm", LAYOUT, {"dim": 4, "hidden": [8, 8]})
     candidates = some_candidates(model, 9, 2, 1)
     candidates.numbers[4, 0] = np.nan
-    assert np.flatnonzero(np.isnan(forward_candidates(model, candidates))).tolist() == [4]
+    assert np.flatnonzero(np.isnan(Pipeline.of(model).forward_candidates(candidates))).tolist() == [
+        4
+    ]
