@@ -112,6 +112,12 @@ class RecipeInputs:
         """The version of the rules that apply. A new model shares its base model's statistics, and so its rules."""
         return (self.stored or self.base or ModelRecipe()).version
 
+    def sample(self, columns: Sequence[str]) -> pa.RecordBatch | None:
+        """Return the first records, unless the job is a closed loop that must also start without any."""
+        starts_empty = self.job.settings.join and not self.job.settings.stages
+        is_new = self.version > LEGACY_VERSION
+        return None if starts_empty and is_new else self.first_records(columns)
+
 
 def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
     """Return the decisions that have a reason, by name, as JSON-compatible values."""

@@ -100,7 +100,8 @@ class ExampleSpec:
             named += self.features.counted_numbers
         else:
             named = [*self.explode.columns]
-        if self.features.is_live:
+        statistics = self.features.statistics
+        if statistics.depend_on_slate if statistics else self.features.is_live:
             named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)

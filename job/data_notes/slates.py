@@ -47,7 +47,7 @@ def check_undeclared(poll: DataPreview) -> Iterator[str]:
 
 def check_shared_ids(poll: DataPreview) -> Iterator[str]:
     """Warn if the same slate ID occurs in several partitions of the stream."""
-    column = poll.job.settings.train.metrics.impression_column
+    column = poll.job.settings.slate_column
     if column is None:
         return
     keys = {

@@ -171,7 +171,7 @@ def open_join(
             part=part,
             parts=parts,
             more_sinks=streams.sinks[1:],
-            partitioned_by=settings.train.metrics.impression_column or REQUEST,
+            partitioned_by=settings.slate_column or REQUEST,
             partitioner=streams.partitioner,
             updates=update_rule(job, (REQUEST, ACTION)),
         )

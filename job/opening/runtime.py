@@ -14,7 +14,7 @@ from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, access, host_and_port
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import heads_of, unique_events
-from trilith.job.recipe.slates import are_declared, slates_of
+from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import logged_position
 from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import url_or_path
@@ -61,7 +61,8 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
-            impressions=are_declared(slates_of(job)),
+            impressions=has_ranking_metrics(job),
+            impression_column=job.settings.slate_column,
             # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
             if timed and not is_recommender and not all(numbers for _, numbers in heads)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 DATA_FOLDER = "data"
 _WHOLE_KEYS = (
     *("event_time", "explode", "label", "labels", "negatives", "weight", "features", "computed"),
-    *("statistics", "missing", "model", "bandit", "calibration", "tables", "dense"),
+    *("slates", "statistics", "missing", "model", "bandit", "calibration", "tables", "dense"),
 )
 # The keys that concern the model in sections that also hold addresses or credentials.
 _INNER_KEYS = {

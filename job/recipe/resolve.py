@@ -11,7 +11,7 @@ from trilith.base.errors import SpecError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.legacy import legacy_recipe
-from trilith.job.recipe.slates import decide_slates
+from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
 
@@ -28,8 +28,10 @@ def resolve_recipe(
     given: RecipeInputs, features: FeatureSpec, label: LabelSpec | HeadLabels
 ) -> tuple[ModelRecipe, FeatureSpec]:
     """Return a job's recipe, and its features with the slates and statistics. Raises JobFileError."""
-    slates = decide_slates(given)
-    features = replace(features, slate_columns=slates.value.keys if slates.value else ())
+    slates = decide_slates(given, features.missing)
+    # Even without slates, an example must not see the labels of its own request.
+    groups = slates.value or slates_of(given.job).value
+    features = replace(features, slate_columns=groups.keys if groups else ())
     features, statistics = with_statistics(given, features, label, slates.value)
     stacking = Decision(False)
     if statistics.value is not None:

@@ -11,12 +11,13 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.job.model_recipe import SlateRoles
 from trilith.job.recipe.examples import has_clock
+from trilith.job.schema.slates import SlatesSection
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.slates import slate_keys
 from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     import pyarrow as pa
 
@@ -48,13 +49,16 @@ def roles_of(
     given: RecipeInputs, features: FeatureSpec, known: dict[str, FidFeature], slates: Slates | None
 ) -> SlateRoles:
     """Return which ID features describe items, context and the user. By default, all are item features."""
+    section = given.job.settings.slates
+    if isinstance(section, SlatesSection) and section.items and not given.is_loaded:
+        return _with_items(tuple(dict.fromkeys(section.items)), known.values())
     if given.stored is not None and given.stored.statistics.value is not None:
         roles = given.stored.statistics.value.roles
         items = tuple(name for name in roles.items if name in known)
         shared = tuple(name for name in roles.shared if name in known)
         return SlateRoles(items, shared, roles.who if roles.who in known else None)
     found = slates and _observed_roles(
-        given.job, features, [*known.values()], slates.column, given.first_records
+        given.job, features, [*known.values()], slates.column, given.sample
     )
     return found or SlateRoles(tuple(known))
 
@@ -108,8 +112,10 @@ def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
     items = tuple(one.name for one in known if item in one.columns)
-    if not items:
-        return None
+    return _with_items(items, known) if items else None
+
+
+def _with_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRoles:
     shared = tuple(one.name for one in known if one.columns and one.name not in items)
     return SlateRoles(items, shared, next(iter(shared), None))
 

@@ -4,32 +4,54 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ingest.joiner.spec import REQUEST
-from trilith.job.model_recipe import Decision, Slates
+import numpy as np
+
+from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
+from trilith.job.model_recipe import LEGACY_VERSION, Decision, Slates
 from trilith.job.recipe.examples import draws_negatives
-from trilith.model.slates import DRAWN_SLATE
+from trilith.model.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.missing import MissingTexts
 
-_KEY = "train.metrics.impression"
+_KEY = "slates"
 NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)
+_SINGLE_ROWS = Decision[Slates | None](None, "most of the first slates have one record", _KEY)
+# Fewer records may be alone in their slates by chance.
+_LEAST_RECORDS = 16
 
 
-def decide_slates(given: RecipeInputs) -> Decision[Slates | None]:
+def decide_slates(given: RecipeInputs, missing: MissingTexts) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
-    own, stored = slates_of(given.job), given.stored
-    if stored is None or stored.statistics.value is None or (own.value and stored.slates.value):
+    settings, own = given.job.settings, slates_of(given.job)
+    is_new = given.version > LEGACY_VERSION
+    trained = given.stored or (given.base if is_new else None)
+    kept = trained.slates if trained and trained.statistics.value else None
+    if settings.slates is not None and not (kept and given.is_loaded):
+        if settings.slates != "off" and own.value is None:
+            given.errors.reject((_KEY,), "no column identifies the slates; set slates.column")
+        return NO_SLATES if settings.slates == "off" else own
+    if kept is not None:
+        if own.value and kept.value:
+            return own
+        if given.is_loaded or kept == _SINGLE_ROWS or not (_is_declared(own) or _is_declared(kept)):
+            return kept
+    if not is_new or own.value is None or own.value.column is None:
         return own
-    is_deliberate = are_declared(own) or are_declared(stored.slates)
-    return own if is_deliberate and not given.is_loaded else stored.slates
+    records = given.sample([own.value.column]) if settings.statistics else None
+    if records is not None and len(records) >= _LEAST_RECORDS:
+        keys = slate_keys(records, own.value.keys, missing)
+        if is_in_slate(keys).any():
+            return own if len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys)) else _SINGLE_ROWS
+    return own if _is_declared(own) or _ranks_candidates(given.job) else NO_SLATES
 
 
 def slates_of(job: LoadedJob) -> Decision[Slates | None]:
-    """Return the slates that the job file alone implies."""
+    """Return how the job file groups examples, whether or not the model compares them."""
     settings = job.settings
-    named = settings.train.metrics.impression_column
+    named = settings.slate_column
     column = named or (REQUEST if settings.join and not settings.explode else None)
     keys = tuple(filter(None, [column, DRAWN_SLATE if draws_negatives(job) else None]))
     if settings.explode:
@@ -42,6 +64,25 @@ def slates_of(job: LoadedJob) -> Decision[Slates | None]:
     return Decision(slates, "each request is a slate", "join") if column else NO_SLATES
 
 
-def are_declared(slates: Decision[Slates | None]) -> bool:
+def has_ranking_metrics(job: LoadedJob) -> bool:
+    """Return whether a job measures the order within its slates."""
+    join = job.settings.join
+    # The other policies write a slate before its clicks are known.
+    is_whole = join is not None and join.policy in ("wait", "drop")
+    return _is_declared(slates_of(job)) or (is_whole and _ranks_candidates(job))
+
+
+def _ranks_candidates(job: LoadedJob) -> bool:
+    """Return whether the job file of a closed loop implies that a request has several candidates."""
+    settings, logged = job.settings, job.settings.serve.impressions
+    if settings.slates is not None:
+        return settings.slates != "off"
+    if settings.bandit or settings.serve.recommend or (logged and logged.top):
+        return True
+    item = ITEM if logged is None else logged.item
+    return any({item, POSITION} & {*one.feature().columns} for one in settings.features)
+
+
+def _is_declared(slates: Decision[Slates | None]) -> bool:
     """Return whether a key of the model asks for slates. `join` belongs to the deployment."""
     return slates.value is not None and slates.key != "join"

@@ -86,7 +86,7 @@ def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None
     checked = () if settings.guard is None else settings.guard.columns
-    slate = settings.train.metrics.impression_column
+    slate = settings.slate_column
     names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
     # A nested field such as a.b also needs its parent column a.
     return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import Decision, SlateRoles, StatisticsSet
+from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.slate_roles import roles_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.schema.slates import SlatesSection
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import (
     VIEWS,
@@ -42,13 +43,7 @@ def with_statistics(
         return features, Decision(None)
     section = StatisticsSection() if wanted == "auto" else wanted
     known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
-    for at, name in enumerate(section.of or ()):
-        if name not in known:
-            errors.reject(
-                (*_PATH, "of", at),
-                f"found {name}, which is not a feature with one ID per "
-                f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
-            )
+    _check_names(section.of or (), known, (*_PATH, "of"), errors)
     heads = [head.name for head in heads_of(job)]
     labels = tuple(heads or label.columns[:1])
     for at, window_s in enumerate(section.windows):
@@ -67,18 +62,22 @@ def with_statistics(
         # A bandit's crosses, and fixed features such as the position, are neither items nor users.
         skipped = {*features.held, *(one.name for one in job.settings.features if one.is_added)}
         known = {name: one for name, one in known.items() if name not in skipped}
+        if isinstance(job.settings.slates, SlatesSection):
+            _check_names(job.settings.slates.items, known, ("slates", "items"), errors)
         roles = roles_of(given, features, known, slates)
-        counted, inputs = _listed(roles.items, labels, windows_s, has_slates=False)
-        if has_slates:
-            reason = (
-                f"item features: {', '.join(roles.items) or 'none'}; user: {roles.who or 'none'}"
-            )
-        elif why := _why_reduced(given, len(inputs)):
-            is_reduced, reason = True, f"a few for each ID feature, because {why}"
+        is_legacy = given.version == LEGACY_VERSION
+        if has_slates and (roles.items or is_legacy):
+            counted, inputs = _in_slates(roles, labels, windows_s)
+            items = ", ".join(roles.items) or "none"
+            reason = f"item features: {items}; user: {roles.who or 'none'}"
         else:
+            names = roles.items if is_legacy else (*roles.items, *roles.shared)
+            counted, inputs = _listed(names, labels, windows_s, has_slates=False)
             reason = "the full set for each ID feature"
-        if has_slates or is_reduced:
-            counted, inputs = _automatic(roles, labels, windows_s, has_slates=has_slates)
+            if why := _why_reduced(given, len(inputs)):
+                is_reduced, reason = True, f"a few for each ID feature, because {why}"
+                inputs = tuple(_reduced(counted, labels, windows_s))
+            inputs = (*inputs, *_sizes(has_slates=has_slates))
     inputs = tuple(
         one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
     )
@@ -94,6 +93,18 @@ def with_statistics(
     return features, Decision(
         StatisticsSet(len(inputs), roles, is_reduced), reason, "statistics.of"
     )
+
+
+def _check_names(
+    names: Sequence[str], known: Collection[str], path: tuple[str, ...], errors: ErrorLocations
+) -> None:
+    for at, name in enumerate(names):
+        if name not in known:
+            errors.reject(
+                (*path, at),
+                f"found {name}, which is not a feature with one ID per "
+                f"example{did_you_mean(name, known)}; allowed: {', '.join(known)}",
+            )
 
 
 def _why_reduced(given: RecipeInputs, full: int) -> str | None:
@@ -172,22 +183,18 @@ def _sizes(*, has_slates: bool) -> Iterator[Statistic]:
         yield Statistic(CounterKey(()), "count", VIEW, 0, "size")
 
 
-def _automatic(
-    roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
+def _reduced(
+    counted: Sequence[CounterKey], labels: Sequence[str], windows_s: Sequence[int]
+) -> Iterator[Statistic]:
+    for of in counted:
+        yield from _inputs(of, "count", (VIEW,), windows_s[-1:])
+        yield from _inputs(of, "rate", labels, windows_s[-2:])
+
+
+def _in_slates(
+    roles: SlateRoles, labels: Sequence[str], windows_s: Sequence[int]
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
-    day = windows_s[max(len(windows_s) - 2, 0) :][:1]
-    longest = windows_s[-1:]
-    if not has_slates:
-        counted = tuple(CounterKey((name,)) for name in roles.items)
-        of_ids = [
-            one
-            for of in counted
-            for one in (
-                *_inputs(of, "count", (VIEW,), longest),
-                *_inputs(of, "rate", labels, windows_s[-2:]),
-            )
-        ]
-        return counted, tuple(of_ids)
+    day, longest = windows_s[-2:][:1], windows_s[-1:]
     found: list[Statistic] = []
     for item in roles.items:
         found += _whole(CounterKey((item,)), labels, windows_s, _IN_SLATES)

@@ -67,7 +67,8 @@ def training_mode(
     if not (settings.train.batch_size or heads_of(job)):
         is_alone = len(shards) == settings.train.workers == 1
         if settings.model.has_layers:
-            growth = _OF_LAYERS if settings.statistics and features.slate_columns else None
+            is_grouped = recipe.slates.value and features.slate_columns
+            growth = _OF_LAYERS if settings.statistics and is_grouped else None
         elif per_example and is_alone and _ignores_batches(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"

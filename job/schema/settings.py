@@ -22,6 +22,7 @@ from trilith.job.schema.parameters import (
     TableSection,
 )
 from trilith.job.schema.section import PydanticSection
+from trilith.job.schema.slates import SlatesSection
 from trilith.job.schema.sources import SourceSection, StagesSection
 from trilith.job.schema.train_section import TrainSection
 from trilith.model.bandit.options import BanditSection
@@ -109,6 +110,13 @@ class JobSettings(PydanticSection):
         "Columns computed by your own Python functions, keyed by name. Features read them like any "
         "other column. If null, there are none.",
         {"band": {"function": "shop_features:price_band", "of": {"price": "number"}}},
+        default=None,
+    )
+    slates: Literal["off"] | SlatesSection | None = key(
+        "Whether the model compares the items that are shown together. Give `off` or a mapping. If null, "
+        "the job's other keys and its first records decide.",
+        {"column": "page_view_id"},
+        "off",
         default=None,
     )
     statistics: Literal["auto"] | StatisticsSection | None = key(
@@ -199,3 +207,9 @@ class JobSettings(PydanticSection):
         {"workers": 4, "replicas": 2},
         default=ClusterSection(),
     )
+
+    @property
+    def slate_column(self) -> str | None:
+        """The column that the job file names to identify slates."""
+        own = self.slates.column if isinstance(self.slates, SlatesSection) else None
+        return own or self.train.metrics.impression_column

@@ -50,7 +50,7 @@ def recipe_in(store):
 
 def fitted(**settings):
     keys = {"label": "click", "time": "ts", "features": [USER, ITEM], "statistics": "auto"}
-    return trilith.Model("deepfm", **keys, **settings).fit(pa.Table.from_pylist(LOG))
+    return trilith.Model("deepfm", **keys | settings).fit(pa.Table.from_pylist(LOG))
 
 
 def saved_recipe(model, folder):
@@ -67,10 +67,10 @@ def reported(command, job, *options):
     return recipe
 
 
-def serve_a_request(job):
+def serve_a_request(job, candidates=({"item": "i1"}, {"item": "i2"})):
     with trilith.Job(job).serve() as loop:
         before = loop.progress.examples
-        loop.predict({"user": 1}, [{"item": "i1"}, {"item": "i2"}], timeout_s=60.0)
+        loop.predict({"user": 1}, [*candidates], timeout_s=60.0)
         loop.flush()
         until(lambda: loop.progress.examples > before, "the request is trained on")
 
@@ -86,8 +86,9 @@ def test_validate_train_backtest_and_model_resolve_the_same_recipe(tmp_path, cha
 
 
 def test_a_closed_loop_stores_the_recipe_of_model_fit(tmp_path):
-    serve_a_request(job_in(tmp_path, **LOOP))
-    assert recipe_in(tmp_path / "store") == saved_recipe(fitted(), tmp_path / "saved")
+    keys, serve = {"features": [USER]}, LOOP["serve"] | {"impressions": {}}
+    serve_a_request(job_in(tmp_path, **LOOP | {"serve": serve}, **keys), [{}])
+    assert recipe_in(tmp_path / "store") == saved_recipe(fitted(**keys), tmp_path / "saved")
 
 
 def test_a_store_keeps_its_model_when_the_job_becomes_a_closed_loop(tmp_path):

@@ -62,6 +62,7 @@ serve.impressions: {item: item}
 serve.random_share: 0.1
 serve.recommend: {item: item}
 serve.uncertainty: true
+slates: {column: user}
 source.follow: true
 source.order_by: ts
 source.unique: {column: ts}
@@ -70,7 +71,10 @@ stages.history.follow: true
 stages.history.unique: ts
 stages.since: "2020-01-01"
 stages.until: "2030-01-01"
+slates.column: user
+slates.items: [item]
 statistics: {}
+statistics.of: [item]
 statistics.mean: [z]
 tables.*.initializer: {kind: zeros}
 tables.*.optimizer: {kind: kalman}

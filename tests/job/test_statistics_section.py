@@ -16,9 +16,7 @@ from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.source import NoSource
-from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
-from trilith.ps.store.description import describe
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -123,13 +121,11 @@ def inputs_of(plan: Plan) -> list[str]:
     return list(plan.examples.features.statistics.names)
 
 
-@pytest.mark.parametrize("slate_size", [0, 1, 3])
 @pytest.mark.parametrize("changes", [{}, {"serve": None}], ids=["with impressions", "without"])
-def test_a_restart_keeps_the_inputs_of_its_checkpoint(tmp_path, slate_size, changes) -> None:
-    first = loop_on(tmp_path / "first", slate_size, **changes)
-    later = loop_on(tmp_path / "later", 0 if slate_size == 3 else 3, **changes)
-    assert inputs_of(later) != inputs_of(first)
-    assert inputs_of(later.fitted(TrainedModel(describe(first.shards)))) == inputs_of(first)
+def test_a_closed_loop_has_the_same_recipe_with_and_without_data(tmp_path, changes) -> None:
+    plans = [loop_on(tmp_path / str(size), size, **changes) for size in (0, 1, 3)]
+    assert plans[0].recipe == plans[1].recipe == plans[2].recipe
+    assert bool(plans[0].recipe.slates.value) == plans[0].train.metrics.impressions == (not changes)
 
 
 def test_first_requests_with_one_candidate_do_not_remove_the_item_statistics(tmp_path) -> None:

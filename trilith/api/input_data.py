@@ -122,7 +122,7 @@ class TableData:
 
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
-        slate = job.settings.train.metrics.impression_column
+        slate = job.settings.slate_column
         first = self._source(job, [*named_columns(job), *filter(None, [slate])])
         return resolve(job, source=self._with_negatives(job, first))
 
@@ -192,7 +192,7 @@ class TableData:
         """Return a seeded permutation of the rows that keeps each slate together."""
         train = job.settings.train
         order = np.random.default_rng(train.seed).permutation(self.frame.rows)
-        slate = train.metrics.impression_column
+        slate = job.settings.slate_column
         if slate is None or not self._has(slate):
             return order
         keys = slate_keys(self._whole(slate), [slate], USUAL_MISSING)
