@@ -60,6 +60,7 @@ _TABLE = {
     "http_calls http_connections http_intake http_server intake openapi service_keys slow_clients stream_window "
     "tls tokens tracing undecodable web_server",
     ("ps.optimizers", "ps.optimizers"): "begun_state>initial_state",
+    ("ps.store", "ps.block"): "fields",
     ("ps.store", "ps.store"): "differences>compatibility history>changed_fids upkeep>maintenance",
     ("ps.table", "ps.table"): "room>capacity",
     ("serving", "base"): "process_channel",

@@ -9,6 +9,7 @@ checksum and sizes before it creates an array.
 
 from __future__ import annotations
 
+import math
 import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -17,8 +18,9 @@ import msgpack
 import numpy as np
 import xxhash
 
-from trilith.base.errors import CorruptBlockError, ForeignBlockError, ShapeError
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.base.errors import CorruptBlockError, CorruptFileError, ForeignBlockError, ShapeError
+from trilith.ps.block.block import Block, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.ps.block.fields import Fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -53,19 +55,19 @@ def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
     Any ShapeError is raised before the first piece.
     """
     header, arrays = _header_and_arrays(block)
-    body_bytes = sum(_padded(array.nbytes) for array in arrays)
+    body_bytes = sum(padded(array.nbytes) for array in arrays)
     checksum = xxhash.xxh3_128()
     head = b"".join(
         (
             _PRELUDE.pack(MAGIC, VERSION, 0, len(header), body_bytes),
             header,
-            _padding(_PRELUDE.size + len(header)),
+            padding(_PRELUDE.size + len(header)),
         )
     )
     checksum.update(head)
     yield head
     for array in arrays:
-        for part in (_raw(array), _padding(array.nbytes)):
+        for part in (_raw(array), padding(array.nbytes)):
             if len(part) > 0:
                 checksum.update(part)
                 yield part
@@ -139,14 +141,14 @@ def decode_block(data: bytes | bytearray | memoryview) -> Block:
     view = memoryview(data).cast("B").toreadonly()
     header, body = _verified(view)
     try:
-        block = _read_block(_unpacked(header), _Body(body))
-    except _MalformedError as error:
-        raise CorruptBlockError(f"block header is malformed: {error}") from error
-    return block
+        return _read_block(_unpacked(header), _Body(body))
+    except CorruptFileError as error:
+        raise _malformed(error.fault) from error
 
 
-class _MalformedError(Exception):
-    """A header that passed its checksum and is still invalid."""
+def _malformed(how: str) -> CorruptBlockError:
+    """Return the error for a header that passed its checksum and is still invalid."""
+    return CorruptBlockError(f"block header is malformed: {how}")
 
 
 @dataclass(slots=True)
@@ -157,16 +159,14 @@ class _Body:
     at: int = 0
 
     def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
-        count = 1
-        for extent in shape:
-            count *= extent
+        count = math.prod(shape)
         size = count * dtype.itemsize
         if size > len(self.view) - self.at:
-            raise _MalformedError(
+            raise _malformed(
                 f"an array of {size} bytes at offset {self.at} overruns the body of {len(self.view)} "
                 "bytes"
             )
-        at, self.at = self.at, self.at + _padded(size)
+        at, self.at = self.at, self.at + padded(size)
         if count == 0:
             empty = np.empty(shape, dtype=dtype)
             empty.flags.writeable = False
@@ -175,7 +175,7 @@ class _Body:
 
     def finish(self) -> None:
         if self.at != len(self.view):
-            raise _MalformedError(
+            raise _malformed(
                 f"the arrays end at offset {self.at}, but the body ends at {len(self.view)}"
             )
 
@@ -192,7 +192,7 @@ def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
             f"block has format version {version} (flags {reserved}), but this release reads version "
             f"{VERSION} (flags 0); use the release that wrote it"
         )
-    body_at = _padded(_PRELUDE.size + header_bytes)
+    body_at = padded(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
     if len(view) != expected:
         raise CorruptBlockError(f"block has {len(view)} bytes, but its header declares {expected}")
@@ -205,52 +205,46 @@ def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
     return view[_PRELUDE.size : _PRELUDE.size + header_bytes], content[body_at:]
 
 
-def _unpacked(header: memoryview) -> list[object]:
+def _unpacked(header: memoryview) -> Fields:
     try:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise _MalformedError(f"the header is not msgpack ({error})") from error
-    return _list(fields, "header", length=17)
+        raise _malformed(f"the header is not msgpack ({error})") from error
+    return Fields("block", fields, "header", 17)
 
 
-def _read_block(fields: list[object], body: _Body) -> Block:
-    model, shard, generation, epoch, base, event, sealed, ingest, positions, *rest = fields
-    tables, dense, filters, after, owners, counters, applied, repeated = rest
+def _read_block(header: Fields, body: _Body) -> Block:
     block = Block(
-        model=_text(model, "model"),
-        shard=_integer(shard, "shard"),
-        generation=_integer(generation, "generation"),
-        epoch=_integer(epoch, "epoch"),
-        base=_flag(base, "base"),
-        event_ts_us=_signed(event, "event_ts_us"),
-        sealed_us=_signed(sealed, "sealed_us"),
-        ingest_us=None if ingest is None else _signed(ingest, "ingest_us"),
-        positions=_numbers_by_name(positions, "positions"),
-        tables={name: _read_table(entry, body) for name, entry in _entries(tables, "tables", 5)},
-        dense={name: _read_dense(entry, body) for name, entry in _entries(dense, "dense", 3)},
-        filters={
-            name: _read_filter(entry, body) for name, entry in _entries(filters, "filters", 8)
-        },
-        after=None if after is None else _read_cursor(after),
-        owners=_numbers_by_name(owners, "owners"),
+        model=header.text(),
+        shard=header.integer(),
+        generation=header.integer(),
+        epoch=header.integer(),
+        base=header.flag(),
+        event_ts_us=header.time_us(),
+        sealed_us=header.time_us(),
+        ingest_us=header.optional_time_us(),
+        positions=header.numbers_by_name("positions"),
+        tables={name: _read_table(entry, body) for name, entry in header.named("tables", 5)},
+        dense={name: _read_dense(entry, body) for name, entry in header.named("dense", 3)},
+        filters={name: _read_filter(entry, body) for name, entry in header.named("filters", 8)},
+        after=header.optional_cursor(),
+        owners=header.numbers_by_name("owners"),
         counters={
-            name: TableCounter(*(_integer(count, "tally") for count in entry[1:]))
-            for name, entry in _entries(counters, "tallies", 5)
+            name: TableCounter(*(entry.integer() for _ in range(4)))
+            for name, entry in header.named("counters", 5)
         },
-        pushes_applied=_integer(applied, "pushes applied"),
-        pushes_repeated=_integer(repeated, "pushes repeated"),
+        pushes_applied=header.integer(),
+        pushes_repeated=header.integer(),
     )
     body.finish()
     return block
 
 
-def _read_table(entry: list[object], body: _Body) -> TableDelta:
-    rows, width, state_width, removed = (
-        _size(entry[1], "rows"),
-        _size(entry[2], "width", most=_MAX_WIDTH),
-        _size(entry[3], "state width", most=_MAX_WIDTH),
-        _size(entry[4], "removed"),
-    )
+def _read_table(entry: Fields, body: _Body) -> TableDelta:
+    rows = entry.integer(most=_MAX_ROWS)
+    width = entry.integer(most=_MAX_WIDTH)
+    state_width = entry.integer(most=_MAX_WIDTH)
+    removed = entry.integer(most=_MAX_ROWS)
     return TableDelta(
         fids=body.array(_U64, rows),
         last_seen_s=body.array(_U32, rows),
@@ -260,80 +254,27 @@ def _read_table(entry: list[object], body: _Body) -> TableDelta:
     )
 
 
-def _read_dense(entry: list[object], body: _Body) -> DenseDelta:
-    shape = [_integer(extent, "extent", least=1) for extent in _list(entry[1], "shape")]
+def _read_dense(entry: Fields, body: _Body) -> DenseDelta:
+    extents = entry.inner("shape")
+    shape = [extents.integer(least=1) for _ in range(extents.length)]
     if len(shape) > _MAX_RANK:
-        raise _MalformedError(f"a dense variable has too many dimensions ({len(shape)})")
+        raise _malformed(f"a dense variable has too many dimensions ({len(shape)})")
     return DenseDelta(
-        weights=body.array(_F32, *shape), state=body.array(_F32, _size(entry[2], "state"))
+        weights=body.array(_F32, *shape), state=body.array(_F32, entry.integer(most=_MAX_ROWS))
     )
 
 
-def _read_filter(entry: list[object], body: _Body) -> FilterDelta:
-    n = _size(entry[7], "filter lines")
+def _read_filter(entry: Fields, body: _Body) -> FilterDelta:
     return FilterDelta(
-        wide=_flag(entry[1], "wide"),
-        total_lines=_integer(entry[2], "total filter lines"),
-        period=_signed(entry[3], "filter period"),
-        keys=_signed(entry[4], "filter keys"),
-        period_start_s=_signed(entry[5], "filter period start"),
-        now_s=_signed(entry[6], "filter clock"),
-        lines=body.array(_U32, n),
+        wide=entry.flag(),
+        total_lines=entry.integer(),
+        period=entry.signed(),
+        keys=entry.signed(),
+        period_start_s=entry.signed(),
+        now_s=entry.signed(),
+        lines=body.array(_U32, n := entry.integer(most=_MAX_ROWS)),
         cells=body.array(_BYTE, n, _FILTER_LINE_BYTES),
     )
-
-
-def _read_cursor(found: object) -> Cursor:
-    epoch, generation = _list(found, "cursor", length=2)
-    return Cursor(_integer(epoch, "epoch"), _integer(generation, "generation"))
-
-
-def _numbers_by_name(found: object, what: str) -> dict[str, int]:
-    return {name: _integer(entry[1], what) for name, entry in _entries(found, what, 2)}
-
-
-def _entries(found: object, what: str, length: int) -> Iterator[tuple[str, list[object]]]:
-    """Yield a header section's named entries, checking that the names are strictly ascending."""
-    last: str | None = None
-    for entry in _list(found, what):
-        fields = _list(entry, what, length=length)
-        name = _text(fields[0], what)
-        if last is not None and name <= last:
-            raise _MalformedError(f"{what} are out of order: {name!r} follows {last!r}")
-        last = name
-        yield name, fields
-
-
-def _list(found: object, what: str, length: int | None = None) -> list[object]:
-    if not isinstance(found, list) or (length is not None and len(found) != length):
-        raise _MalformedError(f"{what} is not a list{'' if length is None else f' of {length}'}")
-    return found
-
-
-def _text(found: object, what: str) -> str:
-    if not isinstance(found, str):
-        raise _MalformedError(f"{what} is not a string")
-    return found
-
-
-def _flag(found: object, what: str) -> bool:
-    if not isinstance(found, bool):
-        raise _MalformedError(f"{what} is not a boolean")
-    return found
-
-
-def _integer(found: object, what: str, least: int = 0, most: int = (1 << 63) - 1) -> int:
-    if not isinstance(found, int) or isinstance(found, bool) or not least <= found <= most:
-        raise _MalformedError(f"{what} is not an integer between {least} and {most}")
-    return found
-
-
-def _signed(found: object, what: str) -> int:
-    return _integer(found, what, least=-(1 << 63))
-
-
-def _size(found: object, what: str, most: int = _MAX_ROWS) -> int:
-    return _integer(found, what, most=most)
 
 
 def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
@@ -372,9 +313,9 @@ def _raw(array: npt.NDArray[Any]) -> memoryview:
     return array.reshape(-1).view(_BYTE).data
 
 
-def _padded(size: int) -> int:
+def padded(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
-def _padding(size: int) -> bytes:
-    return bytes(_padded(size) - size)
+def padding(size: int) -> bytes:
+    return bytes(padded(size) - size)

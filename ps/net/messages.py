@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base import arrays
     from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
-    from trilith.ps.store.fields import Fields
+    from trilith.ps.block.fields import Fields
     from trilith.ps.stream import Positions
 
 # A limit on the dimensions that a header may declare, far above any real model.
@@ -187,7 +187,7 @@ def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
 
 def read_fence_request(data: bytes) -> tuple[TargetShard, dict[str, int]]:
     with Message(data, MessageKind.FENCE).reading(4) as head:
-        return _requested(head), _numbers(head, "owners")
+        return _requested(head), head.numbers_by_name("owners")
 
 
 def fenced_response() -> bytes:
@@ -215,7 +215,7 @@ def positions_response(positions: Positions) -> bytes:
 
 def read_positions_response(data: bytes) -> Positions:
     with _read_response(data, MessageKind.REACHED).reading(1) as head:
-        return _numbers(head, "positions")
+        return head.numbers_by_name("positions")
 
 
 def align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
@@ -370,10 +370,6 @@ def _new_name(entry: Fields, before: Mapping[str, object]) -> str:
     if name in before:
         raise CorruptMessageError(f"a message contains the name {name!r} twice")
     return name
-
-
-def _numbers(head: Fields, what: str) -> dict[str, int]:
-    return {name: entry.integer() for name, entry in head.named(what, 2)}
 
 
 def _read_dense(message: Message, head: Fields) -> dict[str, arrays.F32]:

@@ -7,6 +7,7 @@ Arrays are aligned to 8 bytes. Decoding uses no pickle, and verifies the checksu
 
 from __future__ import annotations
 
+import math
 import struct
 from contextlib import contextmanager
 from enum import IntEnum
@@ -17,7 +18,8 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import CorruptFileError, CorruptMessageError, ShapeError
-from trilith.ps.store.fields import Fields
+from trilith.ps.block.codec import padded, padding
+from trilith.ps.block.fields import Fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -33,7 +35,6 @@ F32 = np.dtype("<f4")
 
 _PRELUDE = struct.Struct("<2sBBIQ")
 _CHECKSUM = struct.Struct("<Q")
-_ALIGNMENT = 8
 _BYTE = np.dtype("u1")
 
 
@@ -69,14 +70,14 @@ def seal_message(
         packed: bytes = msgpack.packb(head)
     except (OverflowError, ValueError, TypeError) as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
-    body_bytes = sum(_padded(array.nbytes) for array in arrays)
+    body_bytes = sum(padded(array.nbytes) for array in arrays)
     parts: list[bytes | memoryview] = [
         _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), body_bytes),
         packed,
-        _padding(_PRELUDE.size + len(packed)),
+        padding(_PRELUDE.size + len(packed)),
     ]
     for array in arrays:
-        parts += [array.reshape(-1).view(_BYTE).data, _padding(array.nbytes)]
+        parts += [array.reshape(-1).view(_BYTE).data, padding(array.nbytes)]
     checksum = xxhash.xxh3_64()
     for part in parts:
         checksum.update(part)
@@ -101,7 +102,7 @@ class Message:
         """Verify and parse `data`, which must not change afterward because arrays are views of it."""
         view = memoryview(data).toreadonly()
         head_bytes, body_bytes, kind = _prelude(view)
-        body_at = _padded(_PRELUDE.size + head_bytes)
+        body_at = padded(_PRELUDE.size + head_bytes)
         whole = body_at + body_bytes + _CHECKSUM.size
         if len(view) != whole:
             raise CorruptMessageError(
@@ -123,9 +124,7 @@ class Message:
 
     def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
         """Return the next array of the body, as a view of the message's bytes."""
-        count = 1
-        for extent in shape:
-            count *= extent
+        count = math.prod(shape)
         size = count * dtype.itemsize
         if size > len(self._body) - self._at:
             raise CorruptMessageError(
@@ -134,7 +133,7 @@ class Message:
             )
         if count == 0:
             return np.empty(shape, dtype=dtype)
-        at, self._at = self._at, self._at + _padded(size)
+        at, self._at = self._at, self._at + padded(size)
         return np.frombuffer(self._body, dtype=dtype, count=count, offset=at).reshape(shape)
 
     @contextmanager
@@ -175,11 +174,3 @@ def _prelude(view: memoryview) -> tuple[int, int, int]:
             f"{VERSION}; run the same release everywhere"
         )
     return head_bytes, body_bytes, kind
-
-
-def _padded(size: int) -> int:
-    return -(-size // _ALIGNMENT) * _ALIGNMENT
-
-
-def _padding(size: int) -> bytes:
-    return bytes(_padded(size) - size)

@@ -21,13 +21,14 @@ import msgpack
 import xxhash
 
 from trilith.base.errors import CorruptFileError, ForeignFileError
-from trilith.ps.block.block import Cursor
+from trilith.ps.block.fields import Fields
 from trilith.ps.store.rows import BUCKETS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from trilith.base.arrays import F64
+    from trilith.ps.block.block import Cursor
 
 VERSION = 1
 ALIGNMENT = 64
@@ -204,18 +205,18 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
     if _footer_checksum(packed) != _TRAILER.unpack(trailer)[0]:
         raise CorruptFileError(name, "its footer does not match its checksum")
     try:
-        fields = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
-        model, shard, epoch, generation, tables, header_bytes, header_checksum = fields
-        footer = Footer(
-            model=_text(model),
-            shard=_integer(shard),
-            cursor=Cursor(_integer(epoch), _integer(generation)),
-            tables=dict(_read_tables(tables)),
-            header_bytes=_integer(header_bytes),
-            header_checksum=_checksum(header_checksum),
-        )
+        unpacked = msgpack.unpackb(packed, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise CorruptFileError(name, f"its footer is invalid: {error}") from error
+    fields = Fields(name, unpacked, "its footer", 7)
+    footer = Footer(
+        model=fields.text(),
+        shard=fields.integer(),
+        cursor=fields.cursor(),
+        tables=dict(_read_tables(fields)),
+        header_bytes=fields.integer(),
+        header_checksum=_checksum(fields),
+    )
     expected = footer.header_offset + padded(footer.header_bytes) + len(packed) + TRAILER_BYTES
     if file_bytes != expected:
         raise CorruptFileError(
@@ -224,29 +225,23 @@ def decode_footer(name: str, packed: bytes, trailer: bytes, file_bytes: int) -> 
     return footer
 
 
-def _read_tables(found: object) -> Iterator[tuple[str, BaseTable]]:
+def _read_tables(footer: Fields) -> Iterator[tuple[str, BaseTable]]:
     offset = PRELUDE_BYTES
-    last: str | None = None
-    for entry in _list(found):
-        name, width, state_width, entries = _list(entry)
-        table = BaseTable(_integer(width, _MAX_WIDTH), _integer(state_width, _MAX_WIDTH))
-        if last is not None and _text(name) <= last:
-            raise ValueError(f"table {name!r} is out of order after {last!r}")
-        last = _text(name)
+    for name, table in footer.named("footer table", 4):
+        width, state_width = table.integer(most=_MAX_WIDTH), table.integer(most=_MAX_WIDTH)
         sections = []
         first = 0
-        for section in _list(entries):
-            end, rows, checksum = _list(section)
-            end, rows = _integer(end, BUCKETS), _integer(rows, _MAX_ROWS)
+        for section in table.entries("footer section", 3):
+            end, rows = section.integer(most=BUCKETS), section.integer(most=_MAX_ROWS)
             if end <= first:
-                raise ValueError(f"table {last!r} has the invalid bucket range [{first}, {end})")
-            size = section_bytes(rows, table.width, table.state_width)
-            sections.append(BaseFileSection(first, end, rows, offset, size, _checksum(checksum)))
+                raise table.malformed(f"{name!r} has the invalid bucket range [{first}, {end})")
+            size = section_bytes(rows, width, state_width)
+            sections.append(BaseFileSection(first, end, rows, offset, size, _checksum(section)))
             offset += size
             first = end
         if first != BUCKETS:
-            raise ValueError(f"table {last!r} ends early, at bucket {first}")
-        yield last, BaseTable(table.width, table.state_width, tuple(sections))
+            raise table.malformed(f"{name!r} ends early, at bucket {first}")
+        yield name, BaseTable(width, state_width, tuple(sections))
 
 
 def _footer_checksum(packed: bytes) -> bytes:
@@ -256,25 +251,8 @@ def _footer_checksum(packed: bytes) -> bytes:
     return digest.digest()
 
 
-def _list(found: object) -> list[object]:
-    if not isinstance(found, list):
-        raise TypeError(f"{found!r:.50} is not a list")
-    return found
-
-
-def _text(found: object) -> str:
-    if not isinstance(found, str):
-        raise TypeError(f"{found!r:.50} is not a string")
-    return found
-
-
-def _checksum(found: object) -> bytes:
-    if not isinstance(found, bytes) or len(found) != CHECKSUM_BYTES:
-        raise TypeError(f"{found!r:.50} is not a checksum")
-    return found
-
-
-def _integer(found: object, most: int = (1 << 63) - 1) -> int:
-    if not isinstance(found, int) or isinstance(found, bool) or not 0 <= found <= most:
-        raise ValueError(f"{found!r:.50} is not an integer between 0 and {most}")
+def _checksum(fields: Fields) -> bytes:
+    found = fields.octets()
+    if len(found) != CHECKSUM_BYTES:
+        raise fields.malformed(f"has a checksum of {len(found)} bytes, expected {CHECKSUM_BYTES}")
     return found

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.ps.block.fields import Fields
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import DEFINITION
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
+from trilith.ps.block.fields import Fields
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import IDENTITY
 
 if TYPE_CHECKING:

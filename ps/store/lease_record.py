@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import CorruptFileError, FileMissingError
 from trilith.base.system import is_alive, kernel_identity, start_ticks
+from trilith.ps.block.fields import Fields
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import LEASES, fencing_token_of, lease_name
 
 if TYPE_CHECKING:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
+from trilith.ps.block.fields import Fields
 from trilith.ps.features import FeatureDescription
 from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import cursor_of, snapshot_of
 
 if TYPE_CHECKING:
@@ -161,12 +161,12 @@ def read_manifest(payload: object, name: str) -> Manifest:
         model=fields.text(),
         description=_read_description(fields.inner("description")),
         shards=_read_chains(fields),
-        positions=_read_counts(fields, "position"),
+        positions=fields.numbers_by_name("position"),
         event_ts_us=fields.time_us(),
         created_us=fields.time_us(),
         ingest_us=fields.optional_time_us(),
         bytes_written=fields.integer(),
-        rows=_read_counts(fields, "rows"),
+        rows=fields.numbers_by_name("rows"),
         aligned=fields.flag(),
         skips={
             partition: _read_ranges(entry) for partition, entry in fields.named("skipped range", 2)
@@ -291,7 +291,7 @@ def _read_chains(fields: Fields) -> tuple[ShardChain, ...]:
         epochs = list(map(itemgetter(0), (base or Cursor(-1, 0), *blocks)))
         if not all(map(lt, epochs, epochs[1:])):
             raise fields.malformed(f"lists the checkpoint files of shard {shard} out of order")
-        chains.append(ShardChain(shard, base, blocks, _read_counts(entry, "position")))
+        chains.append(ShardChain(shard, base, blocks, entry.numbers_by_name("position")))
     if not chains:
         raise fields.malformed("lists no shards, but a checkpoint needs at least one")
     return tuple(chains)
@@ -320,10 +320,6 @@ def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
         pairs = zip(range(epoch, epoch + count), repeat(generation), strict=False)
         cursors += map(tuple.__new__, repeat(Cursor), pairs)
     return tuple(cursors)
-
-
-def _read_counts(fields: Fields, what: str) -> dict[str, int]:
-    return {name: entry.integer() for name, entry in fields.named(what, 2)}
 
 
 def _read_ranges(entry: Fields) -> tuple[tuple[int, int], ...]:

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError
+from trilith.ps.block.fields import Fields
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
-from trilith.ps.store.fields import Fields
 from trilith.ps.store.names import SERVING
 
 if TYPE_CHECKING:

@@ -30,19 +30,19 @@ class Fields:
         return CorruptFileError(self._name, f"{self._what} {how}")
 
     def text(self) -> str:
-        found = self._next()
+        found = self.take()
         if not isinstance(found, str):
             raise self.malformed(f"has a field of type {type(found).__name__}, expected a string")
         return found
 
     def octets(self) -> bytes:
-        found = self._next()
+        found = self.take()
         if not isinstance(found, bytes):
             raise self.malformed(f"has a field of type {type(found).__name__}, expected bytes")
         return found
 
     def flag(self) -> bool:
-        found = self._next()
+        found = self.take()
         if not isinstance(found, bool):
             raise self.malformed(
                 f"has a field of type {type(found).__name__}, expected true or false"
@@ -50,12 +50,12 @@ class Fields:
         return found
 
     def optional_text(self) -> str | None:
-        found = self._next()
+        found = self.take()
         return None if found is None else Fields(self._name, [found], self._what).text()
 
     def integer(self, least: int = 0, most: int = _MOST) -> int:
         """Read an integer between `least` and `most`, inclusive."""
-        found = self._next()
+        found = self.take()
         if not isinstance(found, int) or isinstance(found, bool) or not least <= found <= most:
             raise self.malformed(
                 f"has a field with value {found!r:.40}, expected an integer from {least} to {most}"
@@ -63,15 +63,18 @@ class Fields:
         return found
 
     def optional_integer(self) -> int | None:
-        found = self._next()
+        found = self.take()
         return None if found is None else Fields(self._name, [found], self._what).integer()
+
+    def signed(self) -> int:
+        return self.integer(least=_LEAST)
 
     def time_us(self) -> int:
         """Read a time in microseconds since the Unix epoch, which may be negative."""
-        return self.integer(least=_LEAST)
+        return self.signed()
 
     def optional_time_us(self) -> int | None:
-        found = self._next()
+        found = self.take()
         if found is None:
             return None
         return Fields(self._name, [found], self._what).time_us()
@@ -82,18 +85,14 @@ class Fields:
 
     def optional_cursor(self) -> Cursor | None:
         """Read a [model version, fencing token] pair as a Cursor, or return None if the field is null."""
-        found = self._next()
+        found = self.take()
         return None if found is None else Fields(self._name, found, "cursor", 2).cursor()
 
-    def take(self) -> object:
-        """Read the next field without validating it."""
-        return self._next()
-
     def inner(self, what: str, length: int | None = None) -> Fields:
-        return Fields(self._name, self._next(), what, length)
+        return Fields(self._name, self.take(), what, length)
 
     def optional_inner(self, what: str) -> Fields | None:
-        found = self._next()
+        found = self.take()
         return None if found is None else Fields(self._name, found, what)
 
     def entries(self, what: str, length: int | None) -> Iterator[Fields]:
@@ -113,7 +112,12 @@ class Fields:
             last = name
             yield name, entry
 
-    def _next(self) -> object:
+    def numbers_by_name(self, what: str) -> dict[str, int]:
+        """Read a sorted list of [name, integer] pairs."""
+        return {name: entry.integer() for name, entry in self.named(what, 2)}
+
+    def take(self) -> object:
+        """Read the next field without validating it."""
         try:
             found: object = next(self._left)
         except StopIteration:
