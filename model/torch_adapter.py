@@ -45,17 +45,10 @@ class TorchModel:
         self._module = module.float().train()
         self._init_scale = init_scale
         self._parameters: dict[str, Any] = dict(module.named_parameters())
+        self.row_width, self.leading_zeros = dim, 0
         self._embedding = Embedding(layout, dim, lead=False)
         self._scratch = Scratch()
         self._pending: SavedForward[tuple[Any, Any]] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return self._dim
-
-    @property
-    def leading_zeros(self) -> int:
-        return 0
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the shapes of the module's parameters by name. Scalars have the shape (1,)."""

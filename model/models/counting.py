@@ -27,17 +27,11 @@ if TYPE_CHECKING:
 class Counting:
     """A model whose single weight per ID counts that ID's occurrences. It has no dense variables."""
 
+    row_width = leading_zeros = 1
+
     def __init__(self, layout: FeatureLayout) -> None:
         del layout
         self._pending: SavedForward[None] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return 1
-
-    @property
-    def leading_zeros(self) -> int:
-        return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {}

@@ -56,6 +56,7 @@ class Dcn:
         structure: Structure,
     ) -> None:
         self._layout = layout
+        self.row_width, self.leading_zeros = dim, 0
         self._embedding = Embedding(layout, dim, lead=False)
         self._width = self._embedding.width + layout.dense_width
         self._parallel = structure == "parallel"
@@ -66,14 +67,6 @@ class Dcn:
         crossed = tuple((f"crossed\t{name}", extent) for name, extent in self._parts)
         self._mlp = Mlp("mlp", self._parts if self._parallel else crossed, hidden, self._scratch)
         self._pending: SavedForward[tuple[F32, F32]] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return self._embedding.row_width
-
-    @property
-    def leading_zeros(self) -> int:
-        return 0
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         top = self._mlp.out_width

@@ -43,6 +43,7 @@ class DeepFm:
     def __init__(self, layout: FeatureLayout, dim: int, hidden: Sequence[int]) -> None:
         self._layout = layout
         self._dim = dim
+        self.row_width, self.leading_zeros = 1 + dim, 1
         self._embedding = PairEmbedding(layout, dim)
         self._scratch = Scratch()
         self._product = SharedProduct(layout, dim, 1, self._scratch)
@@ -51,14 +52,6 @@ class DeepFm:
         self._packed = self._mlp.packed(_OUT)
         # The MLP's input mapping for each field order seen in requests.
         self._lines: dict[bytes, I64] = {}
-
-    @property
-    def row_width(self) -> int:
-        return 1 + self._dim
-
-    @property
-    def leading_zeros(self) -> int:
-        return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         top = self._mlp.out_width

@@ -24,7 +24,9 @@ class Embedding:
     def __init__(self, layout: FeatureLayout, dim: int, *, lead: bool) -> None:
         self._dim = dim
         self._lead = int(lead)
-        self._width = len(layout.fields) * dim
+        self.row_width = self._lead + dim
+        # The number of output columns that forward() fills.
+        self.width = len(layout.fields) * dim
         self._columns = np.arange(len(layout.fields), dtype=np.int64) * dim
         self._pooled = [(f, field) for f, field in enumerate(layout.fields) if field.pooling]
         # The single-valued fields of a table go through the kernels together.
@@ -40,23 +42,11 @@ class Embedding:
                 names, numbers = zip(*own, strict=True)
                 self._single[table] = names, np.array(numbers, np.int64)
 
-    @property
-    def row_width(self) -> int:
-        return self._lead + self._dim
-
-    @property
-    def width(self) -> int:
-        """The number of output columns that forward() fills."""
-        return self._width
-
-    def forward(self, inputs: Inputs, linear: F32, x: F32, columns: I64 | None = None) -> None:
-        """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width].
-
-        columns: int64[fields], each field's offset in x. By default, fields are in layout order.
-        """
+    def forward(self, inputs: Inputs, linear: F32, x: F32) -> None:
+        """Add the fields' weights to `linear` (float32[n]), and write their embeddings to x[:, :width]."""
         rows = {table: for_kernel(found).reshape(-1) for table, found in inputs.rows.items()}
         width, lead, out = self.row_width, self._lead, x.reshape(-1)
-        columns = self._columns if columns is None else columns
+        columns = self._columns
         for table, (names, fields) in self._single.items():
             inverse = inputs.lookups[table].places(names)
             gather(rows[table], width, lead, inverse, columns[fields], linear, out)
@@ -79,7 +69,7 @@ class Embedding:
         """Return the row gradients by table, as new float32[u, row_width] arrays.
 
         dlinear: float32[n]. dx: float32[n, >= width], the gradient of the embeddings, multiplied by `scale`.
-        columns: As in forward(), with -1 for a field that dx omits.
+        columns: int64[fields], each field's offset in dx, or -1 if dx omits it. The default is layout order.
         """
         grads = {
             table: np.zeros((len(lookup.fids), self.row_width), np.float32)

@@ -35,6 +35,7 @@ class FactorisationMachine:
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
         self._layout, self._is_precise = layout, bool(layout.standardised)
         self._dim = dim
+        self.row_width, self.leading_zeros = 1 + dim, 1
         self._embedding = PairEmbedding(layout, dim)
         # Only pooled embeddings must be saved for the backward pass.
         pooled = np.array([field.pooling is not None for field in layout.fields], np.bool_)
@@ -42,14 +43,6 @@ class FactorisationMachine:
         self._width = int(np.count_nonzero(pooled)) * dim
         self._scratch = Scratch()
         self._pending: SavedForward[tuple[F32, F32]] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return 1 + self._dim
-
-    @property
-    def leading_zeros(self) -> int:
-        return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {LINEAR: linear_shape(self._layout)}

@@ -33,19 +33,13 @@ class LogisticRegression:
     All weights start at zero. A multi-valued feature adds the sum or mean of its weights.
     """
 
+    row_width = leading_zeros = 1
+
     def __init__(self, layout: FeatureLayout) -> None:
         self._layout = layout
         self._embedding = Embedding(layout, 0, lead=True)
         self._no_vectors = np.empty((0, 0), np.float32)
         self._pending: SavedForward[None] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return 1
-
-    @property
-    def leading_zeros(self) -> int:
-        return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {LINEAR: linear_shape(self._layout)}

@@ -47,6 +47,7 @@ class MultiHeadDeepFm:
         self._layout = layout
         self._heads = tuple(heads)
         self._dim = dim
+        self.row_width, self.leading_zeros = len(heads) + dim, len(heads)
         self._embedding = Embedding(layout, self.row_width, lead=False)
         self._scratch = Scratch()
         self._has_gates = experts is not None
@@ -55,14 +56,6 @@ class MultiHeadDeepFm:
         self._mlps = [Mlp(name, parts, hidden, self._scratch) for name in names]
         self._parts = parts
         self._pending: SavedForward[tuple[F32, F32, F32, list[F32], list[F32]]] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return len(self._heads) + self._dim
-
-    @property
-    def leading_zeros(self) -> int:
-        return len(self._heads)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the dense variable shapes of the shared MLPs and of each label's head."""

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
 
-_ONE = np.float32(1)
-
 
 class PairEmbedding(Embedding):
     """An FM embedding layer over rows of [weight | embedding]. Multi-valued fields are pooled first."""

@@ -63,17 +63,10 @@ class ModuleModel:
         self._processors = available_cpus()
         self._device: str | None = None
         self._runtime: Runtime | None = None
+        self.row_width, self.leading_zeros = 1 + spec.dim, 1
         self._embedding = Embedding(replace(spec.layout, fields=spec.ids), spec.dim, lead=True)
         self._scratch = Scratch()
         self._pending: SavedForward[tuple[list[Any], Any]] = SavedForward()
-
-    @property
-    def row_width(self) -> int:
-        return 1 + self._spec.dim
-
-    @property
-    def leading_zeros(self) -> int:
-        return 1
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
