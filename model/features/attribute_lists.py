@@ -9,9 +9,9 @@ import numpy as np
 
 from trilith.model.arrow import nulls
 from trilith.model.batch import FidColumn
-from trilith.model.features.attributes import attribute_key_of, crosses_of
+from trilith.model.features.attributes import AttributeEnricher, crosses_of
 from trilith.model.features.categorical import MultiValued
-from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.enricher import Enriched, served_column
 from trilith.model.features.entries import as_lists, identities, is_missing, latest_sources
 from trilith.model.fids import slot_prefix
 from trilith.ps.event_order import ORDER_WORDS
@@ -35,7 +35,7 @@ _HALF_BITS = 24
 
 
 @dataclass(frozen=True)
-class AttributeLists(Enricher):
+class AttributeLists(AttributeEnricher):
     """Fills in multi-valued `attribute_of` features that have no values, and recomputes their crosses.
 
     A list that holds only the missing ID clears the stored values. Only catalog updates have such lists.
@@ -55,17 +55,6 @@ class AttributeLists(Enricher):
     @property
     def width(self) -> int:
         return _VALUES + 2 * max(one.max_values for one in self.features) + ORDER_WORDS
-
-    @property
-    def key_features(self) -> list[str]:
-        return [one.attribute_of or "" for one in self.features]
-
-    @property
-    def id_columns(self) -> tuple[str, ...]:
-        return (*super().id_columns, *(one.name for one in self.crosses))
-
-    def keys(self, examples: Examples) -> Keys:
-        return examples.keys([*map(attribute_key_of, self.features)])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -97,10 +86,6 @@ class AttributeLists(Enricher):
                 columns[one.name] = columns[one.name].replaced(is_logged, served)
         self._cross(columns)
         return replace(batch, columns=columns)
-
-    def _cross(self, columns: dict[str, FidColumn]) -> None:
-        for cross in self.crosses:
-            columns[cross.name] = cross.crossed(columns)
 
 
 def stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:

@@ -44,8 +44,29 @@ _BESIDE = ("name", "slot", "table", "missing", "attribute_of", "pooling")
 _PARTS = (0xA5C3_17E9_4B6D, 0x6F1B_D283_9C57)
 
 
+class AttributeEnricher(Enricher):
+    """The base class of enrichers for `attribute_of` features. `crosses` are recomputed from their values."""
+
+    crosses: tuple[Cross, ...]
+
+    @property
+    def key_features(self) -> list[str]:
+        return [one.attribute_of or "" for one in self.features]
+
+    @property
+    def id_columns(self) -> tuple[str, ...]:
+        return (*super().id_columns, *(one.name for one in self.crosses))
+
+    def keys(self, examples: Examples) -> Keys:
+        return examples.keys([*map(attribute_key_of, self.features)])
+
+    def _cross(self, columns: dict[str, FidColumn]) -> None:
+        for cross in self.crosses:
+            columns[cross.name] = cross.crossed(columns)
+
+
 @dataclass(frozen=True)
-class Attributes(Enricher):
+class Attributes(AttributeEnricher):
     """Fills in missing values of `attribute_of` features from stored values, and recomputes their crosses.
 
     Each stored row holds a feature ID or the 32 bits of a numeric input.
@@ -69,14 +90,6 @@ class Attributes(Enricher):
         return cls(
             found, crosses_of(found, spec), spec.layout.numbers, expires, spec.filtered_numbers
         )
-
-    @property
-    def key_features(self) -> list[str]:
-        return [one.attribute_of or "" for one in self.features]
-
-    @property
-    def id_columns(self) -> tuple[str, ...]:
-        return (*super().id_columns, *(one.name for one in self.crosses))
 
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
@@ -164,10 +177,6 @@ class Attributes(Enricher):
                 numbers[~np.isfinite(numbers)] = one.without
         self._cross(columns)
         return replace(batch, columns=columns, dense=dense)
-
-    def _cross(self, columns: dict[str, FidColumn]) -> None:
-        for cross in self.crosses:
-            columns[cross.name] = cross.crossed(columns)
 
 
 def crosses_of(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:

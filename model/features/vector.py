@@ -17,8 +17,8 @@ from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_fi
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
 from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
 from trilith.model.errors import FeatureError, ModelError
-from trilith.model.features.attributes import attribute_key_of
-from trilith.model.features.enricher import Enriched, Enricher, served_column
+from trilith.model.features.attributes import AttributeEnricher
+from trilith.model.features.enricher import Enriched, served_column
 from trilith.model.features.entries import latest_sources
 from trilith.model.features.feature import DenseFeature, attribute_key
 from trilith.model.features.numeric import LARGEST_INPUT
@@ -322,7 +322,7 @@ class EncodedText(_VectorFeature):
 
 
 @dataclass(frozen=True)
-class StoredVectors(Enricher):
+class StoredVectors(AttributeEnricher):
     """Fills in missing `attribute_of` vectors from the last vector stored for each ID.
 
     begins: The index of each vector's first dense input.
@@ -333,6 +333,7 @@ class StoredVectors(Enricher):
     expires: bool = False
 
     table, rule = "@vectors", KeepLatest()
+    crosses = ()
 
     @classmethod
     def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
@@ -342,13 +343,6 @@ class StoredVectors(Enricher):
     @property
     def width(self) -> int:
         return 1 + max(one.size for one in self.features) + ORDER_WORDS
-
-    @property
-    def key_features(self) -> list[str]:
-        return [one.attribute_of or "" for one in self.features]
-
-    def keys(self, examples: Examples) -> Keys:
-        return examples.keys([*map(attribute_key_of, self.features)])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
