@@ -27,7 +27,6 @@ Every = Annotated[
     typer.Option(
         metavar="DURATION",
         help="The time between retrainings, such as 6h or 7d. Default: 1d, or less if the log is short.",
-        show_default=False,
     ),
 ]
 MaxPeriods = Annotated[
@@ -40,7 +39,6 @@ Report = Annotated[
         "--out",
         metavar="FILE",
         help="Path of the HTML report. Default: runs/JOB/backtest.html.",
-        show_default=False,
         dir_okay=False,
     ),
 ]

@@ -31,9 +31,7 @@ _LINE_EVERY_S = 5.0
 
 Jobs = Annotated[
     list[Path],
-    typer.Argument(
-        metavar="JOB.yaml…", help="Job files that read the same data.", show_default=False
-    ),
+    typer.Argument(metavar="JOB.yaml…", help="Job files that read the same data."),
 ]
 Vary = Annotated[
     list[str] | None,
@@ -41,7 +39,6 @@ Vary = Annotated[
         "--vary",
         metavar="KEY=VALUE,…",
         help="A job file key and the values to try, such as model.dim=4,8. Repeat to try all combinations.",
-        show_default=False,
     ),
 ]
 KeepAll = Annotated[
@@ -51,10 +48,7 @@ KeepAll = Annotated[
 Processes = Annotated[
     int | None,
     typer.Option(
-        "--processes",
-        min=1,
-        help="Number of training processes. Default: the number of CPUs.",
-        show_default=False,
+        "--processes", min=1, help="Number of training processes. Default: the number of CPUs."
     ),
 ]
 Out = Annotated[
@@ -64,7 +58,6 @@ Out = Annotated[
         "--report",
         metavar="FILE",
         help="Path of the HTML report. Default: runs/JOB/compare.html.",
-        show_default=False,
         dir_okay=False,
     ),
 ]

@@ -43,7 +43,6 @@ def evaluate(
             metavar="COLUMN",
             help="The column that groups rows into requests. Default: request_id if present, else one "
             "request per row.",
-            show_default=False,
         ),
     ] = None,
     place: Annotated[
@@ -52,7 +51,6 @@ def evaluate(
             metavar="COLUMN",
             help="The column with an item's position in its request. Default: position if present, else "
             "the row order.",
-            show_default=False,
         ),
     ] = None,
     model: Annotated[
@@ -61,7 +59,6 @@ def evaluate(
             metavar="COLUMN,COLUMN",
             help="Two columns for the doubly robust estimate: the predicted reward of the logged item, "
             "and of the evaluated policy's item. Default with --target greedy: score,greedy_score.",
-            show_default=False,
         ),
     ] = None,
     confidence: Annotated[

@@ -47,9 +47,7 @@ def append(
             help="A file or URL with the records, or - to stream JSON lines from standard input.",
         ),
     ],
-    stream: Annotated[
-        str, typer.Option("--stream", "-s", help="The stream to append to.", show_default=False)
-    ],
+    stream: Annotated[str, typer.Option("--stream", "-s", help="The stream to append to.")],
     target: Annotated[
         str,
         typer.Option("--target", "-t", metavar="HOST:PORT", help="Address of the events service."),
@@ -60,7 +58,6 @@ def append(
             "--format",
             metavar="FORMAT",
             help="File format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
-            show_default=False,
         ),
     ] = None,
     *,

@@ -34,7 +34,6 @@ def explain(
             "-c",
             metavar="K=V,K=V",
             help="The features of the example to explain, as name=value pairs. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     context: Annotated[
@@ -44,7 +43,6 @@ def explain(
             "-x",
             metavar="K=V,K=V",
             help="Features shared by all items of the example's slate, such as the user. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     beside: Annotated[
@@ -53,7 +51,6 @@ def explain(
             "--beside",
             metavar="FILE.jsonl|K=V,K=V",
             help="Other items shown in the same slate, for features that compare items. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     slot: Annotated[
@@ -62,7 +59,6 @@ def explain(
             "--slot",
             metavar="FEATURE",
             help="List the IDs with the largest weights in this feature (name or slot number).",
-            show_default=False,
         ),
     ] = None,
     rows: Annotated[
@@ -77,7 +73,6 @@ def explain(
             "--label",
             metavar="NAME",
             help="The label to explain, if the job has several. Default: the first.",
-            show_default=False,
         ),
     ] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,

@@ -29,7 +29,6 @@ Listen = Annotated[
         metavar="HOST:PORT",
         help="Address to listen on with --frozen. Default: serve.listen from the job file, or a free "
         "port if that is in use.",
-        show_default=False,
     ),
 ]
 
@@ -40,7 +39,6 @@ HeldPart = Annotated[
         metavar="K/N",
         help="With --frozen, serve embedding shard K of N to servers started with --parts. Clients "
         "cannot call it.",
-        show_default=False,
     ),
 ]
 PartAddresses = Annotated[
@@ -50,7 +48,6 @@ PartAddresses = Annotated[
         metavar="HOST:PORT[,HOST:PORT]",
         help="With --frozen, fetch embeddings from servers started with --part. Give this option once "
         "per shard, in order, listing that shard's servers.",
-        show_default=False,
     ),
 ]
 

@@ -21,15 +21,13 @@ _RECOMMENDER = "Override a guess for a recommender"
 
 
 def _option(name: str, metavar: str, text: str, panel: str | None = _GUESSES) -> Any:
-    return typer.Option(name, metavar=metavar, help=text, show_default=False, rich_help_panel=panel)
+    return typer.Option(name, metavar=metavar, help=text, rich_help_panel=panel)
 
 
 def init(
     data: Annotated[
         str,
-        typer.Argument(
-            metavar="FILE", help="A data file, folder, quoted pattern or URL.", show_default=False
-        ),
+        typer.Argument(metavar="FILE", help="A data file, folder, quoted pattern or URL."),
     ],
     label: Annotated[
         str | None,
@@ -112,7 +110,6 @@ def init(
         typer.Option(
             "--repeats/--no-repeats",
             help="Whether to recommend items that a user has had.",
-            show_default=False,
             rich_help_panel=_RECOMMENDER,
         ),
     ] = None,
@@ -127,7 +124,6 @@ def init(
         typer.Option(
             "--header/--no-header",
             help="Whether the first line names the columns.",
-            show_default=False,
             rich_help_panel=_FORMAT,
         ),
     ] = None,

@@ -53,7 +53,6 @@ def load(
         typer.Option(
             metavar="FILE|STREAM",
             help="Replay the requests in this log, in a loop, instead of sending synthetic ones.",
-            show_default=False,
         ),
     ] = None,
     candidates: Annotated[int, typer.Option(min=1, help="Items per request.")] = 100,
@@ -80,14 +79,11 @@ def load(
             metavar="PERCENT",
             help="Find the highest rate at which this percentage of requests meets --deadline. Starts "
             "at --rate, and tests each rate for --duration.",
-            show_default=False,
         ),
     ] = None,
     report: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE", help="Write an HTML report.", show_default=False, dir_okay=False
-        ),
+        typer.Option(metavar="FILE", help="Write an HTML report.", dir_okay=False),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     *,

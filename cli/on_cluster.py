@@ -32,7 +32,6 @@ Address = Annotated[
         "--cluster",
         metavar="ADDRESS",
         help="Run on this Ray cluster: auto (the local one), HOST:PORT or ray://HOST:PORT.",
-        show_default=False,
         rich_help_panel=_PANEL,
     ),
 ]
@@ -41,7 +40,6 @@ Shards = Annotated[
     typer.Option(
         min=1,
         help="Number of parameter server shards. Overrides the job file.",
-        show_default=False,
         rich_help_panel=_PANEL,
     ),
 ]
@@ -50,7 +48,6 @@ Standbys = Annotated[
     typer.Option(
         min=0,
         help="Number of hot standbys per shard. Overrides the job file.",
-        show_default=False,
         rich_help_panel=_PANEL,
     ),
 ]
@@ -59,7 +56,6 @@ Workers = Annotated[
     typer.Option(
         min=1,
         help="Number of training processes. Overrides the job file.",
-        show_default=False,
         rich_help_panel=_PANEL,
     ),
 ]
@@ -68,7 +64,6 @@ Replicas = Annotated[
     typer.Option(
         min=0,
         help="Number of prediction servers. Overrides the job file.",
-        show_default=False,
         rich_help_panel=_PANEL,
     ),
 ]

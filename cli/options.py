@@ -7,9 +7,7 @@ from typing import Annotated
 
 import typer
 
-JobFile = Annotated[
-    Path, typer.Argument(metavar="JOB.yaml", help="The job file.", show_default=False)
-]
+JobFile = Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")]
 Plain = Annotated[
     bool,
     typer.Option("--plain", help="Print log lines instead of the live progress panel."),
@@ -23,16 +21,12 @@ Store = Annotated[
         "--store",
         metavar="URL",
         help="Save checkpoints to this folder or URL (such as s3://…). Overrides the job file.",
-        show_default=False,
     ),
 ]
 StoreToRead = Annotated[
     str | None,
     typer.Option(
-        "--store",
-        metavar="URL",
-        help="The checkpoint store to read. Overrides the job file.",
-        show_default=False,
+        "--store", metavar="URL", help="The checkpoint store to read. Overrides the job file."
     ),
 ]
 FromEpoch = Annotated[
@@ -42,7 +36,6 @@ FromEpoch = Annotated[
         min=1,
         metavar="EPOCH",
         help="Resume from this checkpoint instead of the newest (see ps-admin list).",
-        show_default=False,
     ),
 ]
 Reset = Annotated[
@@ -51,7 +44,6 @@ Reset = Annotated[
         "--reset",
         metavar="NAME",
         help="Reset the weights of a feature, table, slot (TABLE.SLOT) or dense variable. Repeatable.",
-        show_default=False,
     ),
 ]
 
@@ -62,7 +54,6 @@ InitFrom = Annotated[
         metavar="URL",
         help="Warm-start a new model with the compatible weights in this store's newest checkpoint. "
         "Overrides the job file.",
-        show_default=False,
     ),
 ]
 KeepGoing = Annotated[
@@ -80,12 +71,11 @@ Checkpoint = Annotated[
         "--snapshot",
         metavar="EPOCH|NAME",
         help="The checkpoint to read (epoch number or snapshot name). Default: the newest.",
-        show_default=False,
     ),
 ]
 MaxExamples = Annotated[
     int | None,
-    typer.Option(min=1, help="Stop after this many records of the stream.", show_default=False),
+    typer.Option(min=1, help="Stop after this many records of the stream."),
 ]
 MetricsFile = Annotated[
     Path | None,
@@ -93,7 +83,6 @@ MetricsFile = Annotated[
         "--json",
         metavar="FILE",
         help="Write all metrics to this JSON file.",
-        show_default=False,
         dir_okay=False,
         writable=True,
     ),
@@ -105,6 +94,5 @@ ServerTargets = Annotated[
         "-t",
         metavar="HOST:PORT",
         help="Query this running server instead of reading the checkpoint store. Repeatable.",
-        show_default=False,
     ),
 ]

@@ -22,11 +22,7 @@ if TYPE_CHECKING:
 Targets = Annotated[
     list[str],
     typer.Option(
-        "--target",
-        "-t",
-        metavar="HOST:PORT",
-        help="Address of a prediction server. Repeatable.",
-        show_default=False,
+        "--target", "-t", metavar="HOST:PORT", help="Address of a prediction server. Repeatable."
     ),
 ]
 
@@ -42,7 +38,6 @@ def predict(
             metavar="FILE.jsonl|K=V,K=V",
             help="One candidate item as name=value pairs, or a JSON Lines file of items (- for standard "
             "input). Repeatable.",
-            show_default=False,
         ),
     ],
     context: Annotated[
@@ -52,7 +47,6 @@ def predict(
             "-x",
             metavar="K=V,K=V",
             help="Features shared by all candidates, such as the user. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     places: Annotated[

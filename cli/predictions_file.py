@@ -28,7 +28,6 @@ Predictions = Annotated[
         metavar="FILE",
         help="Write the predictions that the metrics score to this file (.csv, .jsonl or .parquet), with "
         "the columns of `trilith score`.",
-        show_default=False,
         dir_okay=False,
     ),
 ]

@@ -21,7 +21,7 @@ _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
 
 
 def _repeated(*flags: str, metavar: str, what: str) -> Any:
-    return typer.Option(*flags, metavar=metavar, help=f"{what}. Repeatable.", show_default=False)
+    return typer.Option(*flags, metavar=metavar, help=f"{what}. Repeatable.")
 
 
 @with_access("predict")

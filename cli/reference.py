@@ -26,7 +26,6 @@ def reference(
             metavar="KEY",
             help="A key (train.batch_size) or a section (train.metrics). The last component alone also "
             "works.",
-            show_default=False,
         ),
     ] = None,
 ) -> None:

@@ -25,7 +25,6 @@ Report = Annotated[
         "--report",
         metavar="FILE",
         help="Path of the HTML report. Default: runs/JOB/report.html.",
-        show_default=False,
         dir_okay=False,
     ),
 ]

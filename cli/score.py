@@ -49,7 +49,6 @@ def score(
             "-o",
             metavar="FILE",
             help="Output file (.csv, .jsonl or .parquet), or - for CSV on standard output.",
-            show_default=False,
         ),
     ],
     keep: Annotated[
@@ -58,7 +57,6 @@ def score(
             "--keep",
             metavar="COLUMN",
             help="Copy this input column to the output, as a string. Repeatable.",
-            show_default=False,
         ),
     ] = None,
     store: StoreToRead = None,
@@ -70,7 +68,6 @@ def score(
             "--format",
             metavar="FORMAT",
             help="Input format: csv, tsv, jsonl, parquet or arrow. Default: inferred from the file name.",
-            show_default=False,
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a summary as JSON.")] = False,

@@ -48,7 +48,6 @@ def serve(
             "--http",
             metavar="HOST:PORT",
             help="Also serve the HTTP/JSON API at this address. Overrides serve.http in the job file.",
-            show_default=False,
         ),
     ] = None,
     wait: Annotated[

@@ -37,7 +37,6 @@ def tune(
             metavar="KEY=LOW..HIGH",
             help="A job file key with a range (model.dim=4..32) or choices (model.kind=fm,deepfm) to "
             "search. Repeatable.",
-            show_default=False,
         ),
     ],
     trials: Annotated[int, typer.Option(min=1, help="Number of configurations to try.")] = 32,
@@ -46,7 +45,6 @@ def tune(
         typer.Option(
             metavar="DURATION",
             help="Time budget, such as 30m. Trials that would not finish in time are not started.",
-            show_default=False,
         ),
     ] = None,
     together: Annotated[
@@ -58,13 +56,12 @@ def tune(
             "--out",
             metavar="FILE",
             help="Path of the tuned job file. Default: JOB-tuned.yaml next to the original.",
-            show_default=False,
             dir_okay=False,
         ),
     ] = None,
     max_examples: Annotated[
         int | None,
-        typer.Option(min=1, help="Maximum records to train each trial on.", show_default=False),
+        typer.Option(min=1, help="Maximum records to train each trial on."),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Random seed for the search.")] = 0,
     processes: Processes = None,

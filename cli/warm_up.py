@@ -27,7 +27,6 @@ def warm_up(
         typer.Argument(
             metavar="[JOB.yaml]",
             help="Compile only the kernels that this job needs. Default: the kernels for any job.",
-            show_default=False,
         ),
     ] = None,
     out: Annotated[
@@ -38,7 +37,6 @@ def warm_up(
             file_okay=False,
             help="Write the kernels to this folder, for use with TRILITH_KERNELS=DIR. Default: this "
             "machine's cache.",
-            show_default=False,
         ),
     ] = None,
     native: Annotated[

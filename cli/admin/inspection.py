@@ -48,7 +48,6 @@ AtCheckpoint = Annotated[
         "--at",
         metavar="EPOCH|NAME",
         help="Read this checkpoint (epoch number or snapshot name) instead of the current model.",
-        show_default=False,
     ),
 ]
 First = Annotated[str, typer.Argument(metavar="A", help="First checkpoint's epoch or name.")]

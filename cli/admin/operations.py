@@ -58,7 +58,6 @@ def rollback(
             "--skip",
             metavar="PARTITION:BEGIN-END",
             help="Skip this offset range of a stream partition (END is exclusive). Repeatable.",
-            show_default=False,
         ),
     ],
     yes: Yes = False,
@@ -278,8 +277,7 @@ def cancel(
     operation: Annotated[
         str | None,
         typer.Argument(
-            help="The operation's name from ps-admin status. Optional if only one is running.",
-            show_default=False,
+            help="The operation's name from ps-admin status. Optional if only one is running."
         ),
     ] = None,
 ) -> None:

@@ -33,7 +33,6 @@ _COMMON: dict[str, Any] = {
             metavar="HOST:PORT|STORE",
             help="Admin address of a running job, or the path or URL of a checkpoint store. If a job is "
             "running on the store, the command connects to that job.",
-            show_default=False,
             rich_help_panel=_PANEL,
         ),
     ],
@@ -46,7 +45,6 @@ _COMMON: dict[str, Any] = {
             metavar="SECONDS",
             help="Seconds to wait for a response. Default for a job: 20 for status, 600 for changes, "
             "3600 for resharding. Default for a store: 60, plus 1 per MiB.",
-            show_default=False,
             rich_help_panel=_PANEL,
         ),
     ],
@@ -61,7 +59,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation pr
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Preview the change without applying it.")]
 TableName = Annotated[
     str | None,
-    typer.Option("--table", help="Search only this embedding table.", show_default=False),
+    typer.Option("--table", help="Search only this embedding table."),
 ]
 
 # A partition name may contain colons and dashes, so it ends at the last colon.

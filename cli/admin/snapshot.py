@@ -54,8 +54,7 @@ def create(
     name: Annotated[
         str | None,
         typer.Argument(
-            help="Snapshot name: letters, digits, dots and dashes. Default: the current time.",
-            show_default=False,
+            help="Snapshot name: letters, digits, dots and dashes. Default: the current time."
         ),
     ] = None,
     which: Annotated[
@@ -64,7 +63,6 @@ def create(
             "--epoch",
             metavar="EPOCH|NAME",
             help="Name this existing checkpoint instead of writing a new one.",
-            show_default=False,
         ),
     ] = None,
 ) -> None:
@@ -116,7 +114,6 @@ def verify(
         typer.Argument(
             metavar="[EPOCH|NAME]",
             help="The checkpoint to verify (epoch number or snapshot name). Default: all.",
-            show_default=False,
         ),
     ] = None,
 ) -> None:
@@ -144,13 +141,7 @@ def prune(
     session: Session,
     keep_checkpoints: Annotated[
         int | None,
-        typer.Option(
-            "--keep-checkpoints",
-            min=1,
-            metavar="N",
-            help="Checkpoints to keep.",
-            show_default=False,
-        ),
+        typer.Option("--keep-checkpoints", min=1, metavar="N", help="Checkpoints to keep."),
     ] = None,
     keep_age_s: Annotated[
         float | None,
@@ -159,7 +150,6 @@ def prune(
             parser=seconds_of,
             metavar="TIME",
             help="Keep checkpoints up to this age, such as 90s, 1h or 7d.",
-            show_default=False,
         ),
     ] = None,
     keep_bytes: Annotated[
@@ -169,7 +159,6 @@ def prune(
             parser=size_of,
             metavar="SIZE",
             help="Keep the newest checkpoints up to this total size, such as 20GiB or 500MB.",
-            show_default=False,
         ),
     ] = None,
     yes: Yes = False,
@@ -225,7 +214,7 @@ def export(
     ] = ExportFormat.STORE,
     job: Annotated[
         Path | None,
-        typer.Option(metavar="JOB.yaml", help="Job file, for --format onnx.", show_default=False),
+        typer.Option(metavar="JOB.yaml", help="Job file, for --format onnx."),
     ] = None,
 ) -> None:
     """Export a checkpoint as a new checkpoint store, as Parquet files, or as an ONNX model.
