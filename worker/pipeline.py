@@ -6,8 +6,9 @@ import threading
 from collections import deque
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
+from trilith.base.contexts import Closing
 from trilith.base.errors import NonFiniteGradientError
 from trilith.model.batch import Inputs
 from trilith.worker.learners import Outcome
@@ -36,7 +37,7 @@ class _Flight:
     step: TrainingStep | None = None
 
 
-class PipelinedLearner:
+class PipelinedLearner(Closing):
     """A Learner that overlaps pulls, computation and pushes. Use it as a context manager in one thread.
 
     A batch's rows are pulled once all earlier pushes except the last `staleness` are acknowledged, so at most
@@ -84,12 +85,6 @@ class PipelinedLearner:
         self._closed = False
         self._thread = threading.Thread(target=self._acknowledge, name="pushes", daemon=True)
         self._thread.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def is_full(self) -> bool:

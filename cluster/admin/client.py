@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 
+from trilith.base.contexts import Closing
 from trilith.base.rpc.addresses import explain_connection_failure, host_of, is_loopback
 from trilith.base.rpc.tls import Tls, open_channel
 from trilith.base.rpc.tokens import ClientToken
@@ -36,7 +37,6 @@ from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
-    from typing import Self
 
     from trilith.base.errors import PsError
     from trilith.cluster.coordinator.reports import Pausable
@@ -71,7 +71,7 @@ _NOBODY_THERE = (
 _LONGEST_RESPONSE_BYTES = 256 << 20
 
 
-class AdminClient:
+class AdminClient(Closing):
     """An AdminTarget that operates a running job from another process. Thread-safe; close it after use.
 
     Methods re-raise the job's errors. They also raise AdminUnreachableError, AdminRefusedError,
@@ -107,12 +107,6 @@ class AdminClient:
         self._plain = is_loopback(host_of(target)) and tls is None
         self._channel = open_channel(target, None if self._plain else tls or Tls(), options)
         self._stub = pb_grpc.AdminStub(self._channel)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         self._channel.close()

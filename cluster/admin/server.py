@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
@@ -15,8 +16,6 @@ from trilith.cluster.admin.service import MOST_OPERATIONS, AdminService
 from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from trilith.cluster.admin.target import AdminTarget
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Admin"].full_name
@@ -32,7 +31,7 @@ _NOT_STARTED = "the admin service is not started; call start() first"
 _GRACE_S = 1.0
 
 
-class AdminServer:
+class AdminServer(Running):
     """The server of a job's admin service. Start and stop it from the same thread."""
 
     def __init__(self, target: AdminTarget, settings: AdminSection | None = None) -> None:
@@ -53,13 +52,6 @@ class AdminServer:
             ),
             lambda server: pb_grpc.add_AdminServicer_to_server(service, server),
         )
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
 
     @property
     def port(self) -> int:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import threading
 import uuid
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import pyarrow as pa
 
 from trilith.base.clock import SystemClock
+from trilith.base.contexts import Closing
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.errors import SinkError, StreamNameError
 from trilith.ingest.events_service.arrival import EVENT_TIME, with_times
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     Record = Mapping[str, object]
 
 
-class EventsClient:
+class EventsClient(Closing):
     """A client that appends records to the streams of an events service exactly once. Thread-safe.
 
     append() queues records, which are sent in batches, and flush() waits until they are durable. Records are
@@ -63,12 +64,6 @@ class EventsClient:
         self._lock = threading.Lock()
         self._senders: dict[str, Sender] = {}
         self._is_closed = False
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def append(self, stream: str, records: Record | Iterable[Record] | pa.RecordBatch) -> None:
         """Queue one or more records for appending to a stream.

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
+from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
@@ -54,7 +55,7 @@ class EventsLimits:
     max_pending_bytes: int = 128 << 20
 
 
-class EventsServer:
+class EventsServer(Running):
     """An in-process server of the Events service. Start and stop it from one thread.
 
     streams: The server's logs, to which this process can also append directly.
@@ -105,13 +106,6 @@ class EventsServer:
             lambda server: pb_grpc.add_EventsServicer_to_server(self._service, server),
         )
         self._service.tokens = self._server.tokens
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
 
     @property
     def address(self) -> str:

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.clock import SystemClock
+from trilith.base.contexts import Closing
 from trilith.ingest.arrow import concatenated, where
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.inputs import JoinInputs
@@ -111,7 +112,7 @@ def consumer_of(part: int, parts: int) -> str:
     return "joiner" if parts == 1 else f"joiner-{part}-of-{parts}"
 
 
-class JoinerProcess:
+class JoinerProcess(Closing):
     """A joiner that resumes from its state folder. Use it as a context manager, from one thread."""
 
     def __init__(self, plan: JoinPlan, clock: Clock | None = None) -> None:
@@ -151,12 +152,6 @@ class JoinerProcess:
         self._keep()
         self._first_open = self._joiner.segments.newest
         self._committed_s = self._clock.monotonic_s()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def counts(self) -> JoinCounts:

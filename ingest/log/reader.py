@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.base.contexts import Closing
 from trilith.base.system import sync_file
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
@@ -226,17 +227,11 @@ class LogCursor:
         return min(later, default=None)
 
 
-class _SegmentFile:
+class _SegmentFile(Closing):
     def __init__(self, segment: Segment, fd: int) -> None:
         self.segment = segment
         self.fd = fd
         self._schemas: dict[int, pa.Schema] = {}
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         os.close(self.fd)

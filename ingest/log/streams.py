@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
+from trilith.base.contexts import Closing
 from trilith.ingest.errors import CorruptSegmentError, SinkError, StreamNameError
 from trilith.ingest.log.reader import LogReader
 from trilith.ingest.log.segment import segments
@@ -49,7 +50,7 @@ class LogSink:
         self._log.append(records, self._producer, sequence)
 
 
-class LogStreams:
+class LogStreams(Closing):
     """The writers of a folder's streams, opened on demand and kept open. Thread-safe."""
 
     def __init__(self, folder: Path, clock: Clock, settings: LogSettings | None = None) -> None:
@@ -60,12 +61,6 @@ class LogStreams:
         self._opening = threading.Lock()
         self._open: dict[str, LogWriter] = {}
         self._is_closed = False
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def names(self) -> list[str]:
         """Return the names of all existing streams, open or not. Raises OSError."""

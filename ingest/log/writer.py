@@ -9,10 +9,11 @@ import threading
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.base.contexts import Closing
 from trilith.base.system import sync_file
 from trilith.ingest.arrow import one_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
@@ -81,7 +82,7 @@ class _Chore:
     error: SinkError | None = None
 
 
-class LogWriter:
+class LogWriter(Closing):
     """The single writer of a log. Thread-safe.
 
     The first waiting thread writes the appends of all waiting threads, and syncs once for all of them.
@@ -156,12 +157,6 @@ class LogWriter:
         os.close(fd)
         self._full.append(FullSegment(newest.first, self._end, size, self._clock.now_us()))
         return self._begin_segment()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def end(self) -> int:

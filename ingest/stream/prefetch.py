@@ -8,6 +8,7 @@ from collections import deque
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
 
+from trilith.base.contexts import Closing
 from trilith.base.jit.compilation import is_compiling, on_compile
 from trilith.ingest.stream.events import close_stream
 
@@ -31,7 +32,7 @@ class Idle(Enum):
 IDLE: Final = Idle.IDLE
 
 
-class Prefetcher(Generic[T]):
+class Prefetcher(Closing, Generic[T]):
     """An iterator that buffers up to `depth` items of another iterator, using a background thread.
 
     An exception from the inner iterator is raised after the items before it. close(), or leaving the `with`
@@ -57,12 +58,6 @@ class Prefetcher(Generic[T]):
         self._is_awaited = self._is_full = False
         self._thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
         self._thread.start()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def __iter__(self) -> Self:
         return self

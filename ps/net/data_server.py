@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from trilith.base.allocator import keep_freed_memory
+from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import max_connections, why_unavailable
@@ -17,8 +18,6 @@ from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
 
@@ -29,7 +28,7 @@ _MOST_THREADS = 512
 _GRACE_S = 0.5
 
 
-class ShardDataServer:
+class ShardDataServer(Running):
     """The gRPC server for one shard's data. Start and stop it from a single thread."""
 
     def __init__(
@@ -60,13 +59,6 @@ class ShardDataServer:
             ),
         )
         self._server.add_generic_rpc_handlers((DataService(data, token).handlers(),))
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
 
     @property
     def address(self) -> str:

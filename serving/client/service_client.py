@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.clock import SystemClock
+from trilith.base.contexts import Closing
 from trilith.serving.client.server_list import ServerList
 from trilith.serving.client.upstream import FAILOVER_ERRORS
 from trilith.serving.errors import (
@@ -24,7 +25,6 @@ from trilith.serving.errors import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-    from typing import Self
 
     from trilith.base.clock import Clock
     from trilith.serving.client.upstream import Upstream
@@ -90,7 +90,7 @@ class BegunCall:
     others: Iterator[Upstream] = field(default_factory=lambda: iter(()))
 
 
-class ServiceClient:
+class ServiceClient(Closing):
     """A thread-safe client that sends requests to servers round-robin and skips unhealthy ones.
 
     It watches every server's health, so a server that is down does not delay requests. If a server fails
@@ -118,12 +118,6 @@ class ServiceClient:
         self._closed = threading.Event()
         self._budget = RetryBudget()
         self._roster = ServerList(targets, lambda target: connect(target, clock), refresh_s)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Close all connections. Requests in flight fail."""

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.allocator import trim_heap
+from trilith.base.contexts import Running
 from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 from trilith.ps.status import ReplicaStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Self
 
     from trilith.ps.block.block import Block
     from trilith.serving.replica.replica import Replica
@@ -68,7 +68,7 @@ class FollowerStatus:
     last_error: str | None
 
 
-class Follower:
+class Follower(Running):
     """Applies model updates from a feed to a replica, either in its own thread or through catch_up().
 
     The thread catches up every poll_s, and whenever the feed calls wake(). It survives all errors.
@@ -98,13 +98,6 @@ class Follower:
         self._failures_in_a_row = 0
         self._moved_in_a_row = 0
         self._last_error: str | None = None
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
 
     def start(self) -> None:
         """Start the follower thread, which catches up immediately."""

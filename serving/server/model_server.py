@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.contexts import Running
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from trilith.base.rpc.grpc_server import GrpcServer
     from trilith.serving.config import ServingConfig
 
 
-class ModelServer:
+class ModelServer(Running):
     """The base class of the Predict and Rows servers. Start and stop it from a single thread.
 
     A subclass creates the gRPC server, and calls announce() once the model is loaded.
@@ -26,13 +25,6 @@ class ModelServer:
     def __init__(self, config: ServingConfig) -> None:
         self.config = config
         self._stopping = False
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
 
     @property
     def port(self) -> int:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
+from trilith.base.contexts import Closing
 from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
@@ -41,7 +42,7 @@ _WHOLE_S = 3_600.0
 _SERVING_S = 60.0
 
 
-class LocalRun:
+class LocalRun(Closing):
     """A job that runs in a single process, where it trains the model and optionally serves it.
 
     With a store, it resumes from the newest checkpoint. Call start_servers(), run() and close() from one
@@ -119,12 +120,6 @@ class LocalRun:
         self._loop = ClosedLoop(plan, clock, self._notify) if serve else None
         self._is_started = self._is_closed = False
         self._reported_s = clock.monotonic_s()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def addresses(self) -> tuple[str, ...]:
