@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import TYPE_CHECKING, Final, NoReturn
+
+if TYPE_CHECKING:
+    import grpc
 
 _TOKEN_KEY = "authorization"  # noqa: S105  # the header's name
 _TOKEN_SCHEME = "Bearer "  # noqa: S105
@@ -29,6 +32,15 @@ def bearer_token(metadata: tuple[tuple[str, str | bytes], ...]) -> bytes:
 def retry_hint(after_s: float) -> tuple[tuple[str, str], ...]:
     """Return the trailer that tells a rejected client when to retry."""
     return ((RETRY_KEY, str(math.ceil(after_s * 1_000))),)
+
+
+def abort(
+    context: grpc.ServicerContext, code: grpc.StatusCode, message: str, retry_s: float | None = None
+) -> NoReturn:
+    """End a call with an error status. `retry_s` tells the client when to retry."""
+    if retry_s is not None:
+        context.set_trailing_metadata(retry_hint(retry_s))
+    context.abort(code, shortened(message))
 
 
 def shortened(message: str) -> str:

@@ -6,12 +6,12 @@ import logging
 import threading
 import uuid
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NoReturn, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import grpc
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.metadata import abort
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.messages import message_of, pausable_of, ranges_of
@@ -48,14 +48,8 @@ class AdminService(pb_grpc.AdminServicer):
     completion unless it is canceled, even if the client disconnects.
     """
 
-    def __init__(
-        self,
-        target: AdminTarget,
-        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
-    ) -> None:
-        """Create the service. `new_id` generates the IDs under which unexpected errors are logged."""
+    def __init__(self, target: AdminTarget) -> None:
         self._target = target
-        self._new_id = new_id
         self._operating = threading.BoundedSemaphore(MOST_OPERATIONS)
 
     def GetStatus(  # noqa: N802  # gRPC's names, here and below
@@ -273,11 +267,11 @@ class AdminService(pb_grpc.AdminServicer):
             context.set_trailing_metadata(metadata_of(error))
             logger.info("%s rejected: %s", name, message)
         except Exception:
-            incident = self._new_id()
+            incident = uuid.uuid4().hex
             logger.exception("%s failed, incident %s", name, incident)
             code = grpc.StatusCode.INTERNAL
             message = f"{name} failed in the job; its log has the details under {incident}"
-        return _abort(context, code, message)
+        return abort(context, code, message)
 
 
 def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
@@ -304,8 +298,3 @@ def _serve_models(job: AdminTarget, request: pb.ServeModelsRequest) -> list[Serv
             promote = request.promote
             return job.promote(promote.name, max_behind_s=promote.max_behind_s)
     return job.models()
-
-
-def _abort(context: grpc.ServicerContext, code: grpc.StatusCode, message: str) -> NoReturn:
-    context.abort(code, shortened(message))
-    raise AssertionError("context.abort() returned instead of raising an exception")

@@ -7,12 +7,12 @@ import logging
 import threading
 import uuid
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import grpc
 import numpy as np
 
-from trilith.base.rpc.metadata import bearer_token, retry_hint, shortened
+from trilith.base.rpc.metadata import abort, bearer_token, shortened
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.arrow import arrow_array
@@ -32,7 +32,7 @@ from trilith.ingest.log.records import storable
 from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     import pyarrow as pa
 
@@ -74,13 +74,11 @@ class EventsService(pb_grpc.EventsServicer):
         most_bytes: int,
         most_readers: int,
         rules: StreamRules | None = None,
-        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
         """Create the handlers.
 
         most_bytes: The limit on the total size of requests in flight. A single request is always admitted.
         most_readers: The limit on concurrent Read calls.
-        new_id: A function that returns incident IDs for logged errors.
         """
         self.tokens: Tokens | None = None  # the server sets its own
         self._rules = rules
@@ -89,7 +87,6 @@ class EventsService(pb_grpc.EventsServicer):
         self._served = ServedStreams(streams.folder)
         self._clock = clock
         self._most_bytes = most_bytes
-        self._new_id = new_id
         self._lock = threading.Lock()
         self._bytes = 0
         self._readers = threading.BoundedSemaphore(most_readers)
@@ -150,25 +147,25 @@ class EventsService(pb_grpc.EventsServicer):
             yield is_limited
         except _FeedbackOnlyError:
             why = "this token may only send feedback; use a token without feedback_only"
-            _abort(context, grpc.StatusCode.PERMISSION_DENIED, why)
+            abort(context, grpc.StatusCode.PERMISSION_DENIED, why)
         except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:
-            _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except _BusyError as error:
-            _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _BUSY_S)
+            abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _BUSY_S)
         except LogWriteError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                _abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
-            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+                abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
+            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except SinkError as error:
-            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except SourceError as error:
-            _abort(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
+            abort(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
         except CorruptSegmentError as error:
-            _abort(context, grpc.StatusCode.DATA_LOSS, str(error))
+            abort(context, grpc.StatusCode.DATA_LOSS, str(error))
         except Exception:
-            incident = self._new_id()
+            incident = uuid.uuid4().hex
             logger.exception("a call failed, incident %s", incident)
-            _abort(
+            abort(
                 context,
                 grpc.StatusCode.INTERNAL,
                 f"internal server error; search the server's log for incident {incident}",
@@ -240,12 +237,3 @@ class EventsService(pb_grpc.EventsServicer):
             yield
         finally:
             self._readers.release()
-
-
-def _abort(
-    context: grpc.ServicerContext, code: grpc.StatusCode, message: str, retry_s: float | None = None
-) -> NoReturn:
-    if retry_s is not None:
-        context.set_trailing_metadata(retry_hint(retry_s))
-    context.abort(code, shortened(message))
-    raise AssertionError("context.abort() must raise")

@@ -118,4 +118,3 @@ class ReceiptsService:
 
 def _abort(context: grpc.ServicerContext, error: ServingError) -> NoReturn:
     context.abort(grpc.StatusCode[error.code], shortened(str(error)))
-    raise AssertionError("unreachable: context.abort() should have raised an exception")

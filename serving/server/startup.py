@@ -73,4 +73,3 @@ def _reject(_request: bytes, context: grpc.ServicerContext) -> NoReturn:
     context.abort(
         grpc.StatusCode.UNAVAILABLE, "the server is starting and has no model yet; retry shortly"
     )
-    raise AssertionError("unreachable: context.abort() should have raised an exception")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import uuid
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 import grpc
 import numpy as np
 
 from trilith.base.errors import UnknownTableError
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
-from trilith.base.rpc.metadata import shortened
+from trilith.base.rpc.metadata import abort
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
 from trilith.serving.errors import NotReadyError
@@ -44,7 +44,7 @@ class RowsService(pb_grpc.RowsServicer):
         self, request: pb.ReadRowsRequest, context: grpc.ServicerContext
     ) -> pb.ReadRowsResponse:
         if (request.part, request.parts) != (self._part.number, self._part.of):
-            _abort(
+            abort(
                 context,
                 grpc.StatusCode.FAILED_PRECONDITION,
                 f"this server holds part {self._part}, not {request.part}/{request.parts}; check the "
@@ -53,14 +53,14 @@ class RowsService(pb_grpc.RowsServicer):
         try:
             return self._read(request)
         except NotReadyError as error:
-            _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
+            abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
         except (UnknownTableError, ValueError) as error:
-            _abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("cannot read rows, incident %s", incident)
             why = f"internal error; the server's log has the details under incident {incident}"
-            _abort(context, grpc.StatusCode.INTERNAL, why)
+            abort(context, grpc.StatusCode.INTERNAL, why)
 
     def warm_up_model(self) -> None:
         """Read a row of each table, so that no request waits for compilation. Needs a ready replica."""
@@ -140,8 +140,3 @@ class RowsServer(ModelServer):
         if not self._stopping:
             self._service.warm_up_model()
             self.announce()
-
-
-def _abort(context: grpc.ServicerContext, code: grpc.StatusCode, why: str) -> NoReturn:
-    context.abort(code, shortened(why))
-    raise AssertionError("unreachable: context.abort() should have raised an exception")
