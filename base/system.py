@@ -90,6 +90,15 @@ def sync_file(fd: int, *, data_only: bool = False) -> None:
     (os.fdatasync if data_only and hasattr(os, "fdatasync") else os.fsync)(fd)
 
 
+def sync_folder(path: Path) -> None:
+    """Make the entries of a directory survive a power loss."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        sync_file(fd)
+    finally:
+        os.close(fd)
+
+
 def start_writeback(fd: int, offset: int, size: int) -> None:
     """Start writing a part of a file to disk, if the system supports it."""
     if hasattr(os, "posix_fadvise"):

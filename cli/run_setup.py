@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.background import in_background
+
 if TYPE_CHECKING:
+    import threading
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
@@ -126,15 +128,7 @@ def unless_stopped(compile_all: Callable[[], object], stop: threading.Event | No
     if stop is None:
         compile_all()
         return
-    done: Future[object] = Future()
-
-    def run() -> None:
-        try:
-            done.set_result(compile_all())
-        except BaseException as error:  # noqa: BLE001  # re-raised in the waiting thread
-            done.set_exception(error)
-
-    threading.Thread(target=run, name="compile", daemon=True).start()
+    done = in_background(compile_all, "compile")
     while wait([done], _POLL_S).not_done:
         if stop.is_set():
             raise CompilingStoppedError

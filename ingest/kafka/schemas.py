@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from trilith.base.background import in_background
 from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.kafka.decoding import BadSchemaError, NotCompiledError
 from trilith.ingest.kafka.registry import NOT_INSTALLED, RegistryClient, RegistryError
@@ -81,7 +82,7 @@ class SchemaCache:
 
     def check_connection(self) -> None:
         """Check the connection. Raises RegistryError if the registry is unreachable or denies access."""
-        response = _begun(self._client.check_connection)
+        response = in_background(self._client.check_connection, "registry")
         if not wait([response], _MOST_S).done:
             raise self._silence()
         response.result()
@@ -151,7 +152,7 @@ class SchemaCache:
             last, now_s = self._questions.get(schema_id), self._clock.monotonic_s()
             if last is None or (last.again_s is not None and now_s >= last.again_s):
                 now_us = self._clock.now_us()
-                response = _begun(partial(self._client.schema, schema_id))
+                response = in_background(partial(self._client.schema, schema_id), "registry")
                 last = self._questions[schema_id] = _Request(response, now_s, now_us)
             return last
 
@@ -182,19 +183,6 @@ class SchemaCache:
         """Record an error and return a copy, because re-raising one instance accumulates tracebacks."""
         self.fault = error.reason
         return RegistryError(error.reason, is_transient=error.is_transient, status=error.status)
-
-
-def _begun(ask: Callable[[], Any]) -> Future[Any]:
-    response: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            response.set_result(ask())
-        except Exception as error:  # noqa: BLE001  # re-raised when the result is read
-            response.set_exception(error)
-
-    threading.Thread(target=run, name="registry", daemon=True).start()
-    return response
 
 
 def _maker(kind: SchemaFormat) -> Callable[[Schema, Collection[str] | None], Decoder]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgpack
 
-from trilith.base.system import sync_file
+from trilith.base.system import sync_file, sync_folder
 from trilith.ingest.log.frame import FrameKind, encode_frame
 from trilith.ingest.log.records import encode_records, encode_schema
 from trilith.ingest.log.segment import (
@@ -80,7 +80,7 @@ class ActiveSegment:
             sync_file(fd)  # 2
             segment.index.unlink(missing_ok=True)
             draft.rename(segment.path)  # 3
-            _sync_folder(folder)  # 4
+            sync_folder(folder)  # 4
             return cls(segment, fd, len(start), 0)
         except BaseException:
             os.close(fd)
@@ -186,11 +186,3 @@ def _write(fd: int, data: bytes, position: int) -> None:
     while view:
         count = os.pwrite(fd, view, position)
         view, position = view[count:], position + count
-
-
-def _sync_folder(folder: Path) -> None:
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_file(fd)
-    finally:
-        os.close(fd)

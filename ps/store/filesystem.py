@@ -5,13 +5,12 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import threading
-from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import fsspec
 
+from trilith.base.background import in_background
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
 from trilith.base.redaction import printable_url, redacted, secrets_of
 from trilith.ps.store.location import forget, temporary_name
@@ -209,16 +208,7 @@ class _NoAnswerError(Exception):
 
 def _within(deadline_s: float, what: str, function: Callable[[], T]) -> T:
     """Run a function in a thread, and raise _NoAnswerError if it exceeds the timeout."""
-    outcome: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(function())
-        except BaseException as error:  # noqa: BLE001 - raised again by result(), below
-            outcome.set_exception(error)
-
-    # Use a daemon thread, so that a hung call does not keep the process alive.
-    threading.Thread(target=run, name=f"store {what}", daemon=True).start()
+    outcome = in_background(function, f"store {what}")
     try:
         return outcome.result(timeout=deadline_s)
     except FutureTimeoutError as error:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
 from trilith.base.local_path import local_path
-from trilith.base.system import start_writeback, sync_file
+from trilith.base.system import start_writeback, sync_file, sync_folder
 from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,
@@ -330,15 +330,7 @@ def _make_root(path: Path) -> None:
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
         folder.mkdir(exist_ok=True)
-        _sync_folder(folder.parent)
-
-
-def _sync_folder(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_file(fd)
-    finally:
-        os.close(fd)
+        sync_folder(folder.parent)
 
 
 def _make_folder(name: str, parent: int) -> None:

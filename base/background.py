@@ -1,0 +1,22 @@
+"""Run a function in a daemon thread, so that a hung call does not keep the process alive."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def in_background(function: Callable[[], T], name: str) -> Future[T]:
+    """Start `function` in a new thread with the given name, and return its future result."""
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function())
+        except BaseException as error:  # noqa: BLE001  # re-raised when the result is read
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return outcome
