@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.model.arrow import Column
 
-# A float64 represents every integer up to this one.
-_EXACT = 1 << 53
 # Marks a value that has no string form. This byte never occurs in UTF-8.
 _NO_TEXT = b"\xff"
 SHOWN_CHARS = 100

@@ -102,12 +102,6 @@ class JoinPlan:
         return consumer_of(self.part, self.parts)
 
 
-def run_joiner(plan: JoinPlan, stop: threading.Event, clock: Clock | None = None) -> JoinCounts:
-    """Run a joiner until `stop` is set or both input streams have ended, and return its counts."""
-    with JoinerProcess(plan, clock) as process:
-        return process.run(stop)
-
-
 def consumer_of(part: int, parts: int) -> str:
     return "joiner" if parts == 1 else f"joiner-{part}-of-{parts}"
 

@@ -79,12 +79,6 @@ def commit_offset(folder: Path, consumer: str, offset: int) -> None:
     draft.replace(consumers / consumer)
 
 
-def forget_consumer(folder: Path, consumer: str) -> None:
-    """Remove a consumer's committed offset, if it has one. Raises OSError."""
-    if _NAME.fullmatch(consumer):
-        (folder / _FOLDER / consumer).unlink(missing_ok=True)
-
-
 def committed_offsets(folder: Path) -> Mapping[str, int]:
     """Return each consumer's committed offset, or 0 if its file is invalid. Raises OSError."""
     found = {}

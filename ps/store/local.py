@@ -363,6 +363,6 @@ def _files_in(folder: int, inside: str) -> Iterator[FileInfo]:
             elif entry.is_file(follow_symlinks=False):
                 status = entry.stat(follow_symlinks=False)
                 name = f"{inside}{entry.name}"
-                yield FileInfo(name, status.st_size, status.st_mtime_ns // 1_000)
+                yield FileInfo(name, status.st_size)
         except FileNotFoundError:  # deleted since the listing
             continue

@@ -31,11 +31,10 @@ _NAME_PART = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
 
 @dataclass(frozen=True, slots=True)
 class FileInfo:
-    """A file in a store. `name` is relative to the store, and modified_us is 0 if unknown."""
+    """A file in a store. `name` is relative to the store."""
 
     name: str
     size: int
-    modified_us: int
 
 
 Listing = list[FileInfo]

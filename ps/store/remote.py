@@ -12,7 +12,6 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import FileMissingError, StoreUnavailableError
@@ -174,7 +173,7 @@ class RemoteLocation(Location):
         for path, info in self._remote.call(folder or ".", "listed", find).items():
             if info["type"] == "file" and path.startswith(prefix):
                 name = path.removeprefix(prefix)
-                found.append(FileInfo(name, int(info["size"] or 0), _modified_us(info)))
+                found.append(FileInfo(name, int(info["size"] or 0)))
         return sorted(found, key=lambda info: info.name)
 
 
@@ -261,13 +260,3 @@ class _Upload:
                 raise
 
         remote.call(self._name, "written", send, len(data))
-
-
-def _modified_us(info: dict[str, Any]) -> int:
-    for key in ("LastModified", "last_modified", "updated", "mtime", "modified", "created"):
-        at = info.get(key)
-        if isinstance(at, datetime):
-            return int(at.timestamp() * 1e6)
-        if isinstance(at, int | float):
-            return int(at * 1e6)
-    return 0

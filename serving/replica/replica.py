@@ -47,7 +47,6 @@ class ReplicaStats:
     rows: int
     blocks_applied: int
     blocks_ignored: int
-    bases_applied: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +111,6 @@ class Replica:
         self._applying = threading.Lock()
         self._applied = 0
         self._ignored = 0
-        self._bases = 0
         self.synced = SyncTotals()
         self._ready = threading.Event()
         self._when_ready: list[Callable[[], None]] = []
@@ -210,7 +208,6 @@ class Replica:
             rows=sum(shard.tables.rows() for shard in published.shards.present()),
             blocks_applied=self._applied,
             blocks_ignored=self._ignored,
-            bases_applied=self._bases,
         )
 
     def apply(self, block: Block) -> bool:
@@ -228,7 +225,6 @@ class Replica:
                 return False
             became_ready = self._publish(shards.apply(self._prepare(block)))
             self._applied += 1
-            self._bases += block.base
             if not block.base:
                 self.synced = self.synced.plus(block)
             if block.ingest_us is not None and not block.base:
@@ -242,15 +238,9 @@ class Replica:
     def blocks_applied(self) -> int:
         return self._applied
 
-    def reshard(
-        self,
-        bases: Iterable[Block],
-        owner: Owner | None = None,
-        *,
-        tables: Mapping[str, StoreFactory] | None = None,
-    ) -> None:
+    def reshard(self, bases: Iterable[Block], owner: Owner | None = None) -> None:
         """Load a new set of shards from base snapshots, then serve it. See load() and switch()."""
-        self.switch(self.load(bases, owner, tables=tables))
+        self.switch(self.load(bases, owner))
 
     def load(
         self,
@@ -275,7 +265,6 @@ class Replica:
         with self._applying:
             self._awaits_news = False
             became_ready = self._publish(shards)
-            self._bases += len(shards)
         for callback in became_ready:
             callback()
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from tests.faults.marks import die_before
 from trilith.base.clock import SystemClock
 from trilith.ingest.joiner.joiner import Joiner
-from trilith.ingest.joiner.process import JoinPlan, run_joiner
+from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import AFTER_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.log.streams import LogStreams
@@ -55,7 +55,8 @@ def join(
             lateness_us=1_000,
             idle_s=idle_s,
         )
-        run_joiner(plan, threading.Event())
+        with JoinerProcess(plan) as process:
+            process.run(threading.Event())
 
 
 def compile_kernels(shown: pa.RecordBatch, acted: pa.RecordBatch) -> None:

@@ -88,7 +88,7 @@ class MemoryStore(Location):
 
     def _put(self, name: str, data: bytes) -> None:
         check_name(name)
-        self._files[name] = data, FileInfo(name, len(data), self._scheduler.now_us())
+        self._files[name] = data, FileInfo(name, len(data))
         for observer in self.observers:
             observer(name, True)
 

@@ -9,7 +9,6 @@ They all exit when the command does.
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import sys
@@ -55,7 +54,6 @@ if TYPE_CHECKING:
     from trilith.tools.compare.trials import TrialOutcome, TrialProgress
     from trilith.worker.stream.preparation import Prepared
 
-logger = logging.getLogger(__name__)
 
 # Threads that are safe to fork with, because their library restarts them.
 _SAFE = {"jemalloc_bg_thd"}

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 # How long to wait for the replicas to switch, which they do on their next heartbeat.
 _SWITCH_S = 30.0
-_CALL_TIMEOUT_S = 0.5
 
 
 def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[ServedModel]:

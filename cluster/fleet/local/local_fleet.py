@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import threading
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
     from trilith.worker.ledger import BatchObserver, ScoreObserver
     from trilith.worker.loop import WorkerLoop
 
-logger = logging.getLogger(__name__)
 
 # How long to wait for a replica's first base snapshot. Loading it after training starts would stall training.
 _FIRST_BASE_S = 60.0

@@ -23,7 +23,7 @@ from trilith.ingest.errors import (
 )
 from trilith.ingest.log import active_segment
 from trilith.ingest.log.reader import LogCursor, LogReader
-from trilith.ingest.log.retention import Retention, commit_offset, forget_consumer
+from trilith.ingest.log.retention import Retention, commit_offset
 from trilith.ingest.log.segment import segments
 from trilith.ingest.log.writer import LogSettings
 
@@ -249,7 +249,7 @@ def test_retention_keeps_what_a_consumer_needs(tmp_path: Path) -> None:
     with filled(tmp_path, Retention(size_bytes=4_000)) as log:
         assert 100 < LogReader(tmp_path).first <= 155
         assert read(tmp_path, 155) == list(range(155, 400))
-        forget_consumer(tmp_path, "job")
+        commit_offset(tmp_path, "job", 400)
         log.remove_old()
         first = LogReader(tmp_path).first
         assert first > 300

@@ -92,7 +92,6 @@ def test_files_are_listed_by_name_with_their_sizes(location: Location) -> None:
         ("bb/x", 1),
     ]
     assert names(location, "b") == ["b/one", "b/two/x"]
-    assert all(info.modified_us > 1_500_000_000_000_000 for info in location.list())
 
 
 def test_another_location_sees_a_new_file_at_once(url: str) -> None:
