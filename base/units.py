@@ -1,8 +1,9 @@
-"""Parse and format durations and sizes. Also defines Routine, a marker for progress messages."""
+"""Parse and format durations, times and sizes. Also defines Routine, a marker for progress messages."""
 
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime, timedelta
 
 DURATION_UNITS_S = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0, "w": 604_800.0}
 SIZE_PATTERN = r"^\d+(?:\.\d+)? ?(?:[KMGT]i?)?B$"
@@ -17,6 +18,7 @@ _SIZE_UNITS: dict[str, int] = {"B": 1} | {
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?((?:[KMGT]i?)?B)", re.ASCII)
 _DURATION = re.compile(DURATION_PATTERN, re.ASCII)
 _DURATION_PART = re.compile(_PART, re.ASCII)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Routine(str):
@@ -41,6 +43,12 @@ def parse_duration(text: str) -> float:
     return sum(
         float(number) * DURATION_UNITS_S[unit] for number, unit in _DURATION_PART.findall(plain)
     )
+
+
+def timestamp_us(at: datetime) -> int:
+    """Return the exact microseconds since the Unix epoch. A naive datetime is taken as UTC."""
+    aware = at if at.tzinfo else at.replace(tzinfo=UTC)
+    return (aware - _EPOCH) // timedelta(microseconds=1)
 
 
 def parse_size(text: str) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.base.units import timestamp_us
 from trilith.model.arrow import filled_words, nulls, take
 from trilith.model.zone_names import ZONE_NAME, zone_in_text
 
@@ -116,7 +117,7 @@ class TimePattern:
 
     def _by_python(self, text: str) -> int:
         when = datetime.strptime(text.strip(), self._plain)  # noqa: DTZ007  # below
-        return (when.replace(tzinfo=when.tzinfo or UTC) - _EPOCH) // timedelta(microseconds=1)
+        return timestamp_us(when)
 
     def _by_fields(self, texts: Column, zone: Zone | None) -> I64:
         found: Any = pc.extract_regex(texts, self._form)

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.base.units import timestamp_us
 from trilith.model.arrow import castable, filled_words, nulls, plain, take, text_buffers, trimmed
 from trilith.model.kernels.numbers import parse_integers
 from trilith.model.numbers import numbers_of
@@ -295,7 +296,7 @@ def _of_text(text: str, zone: Zone | None) -> int:
         when = (
             parsedate_to_datetime(text) if _MAIL.fullmatch(text) else datetime.fromisoformat(text)
         )
-        time = (when.replace(tzinfo=when.tzinfo or UTC) - _EPOCH) // timedelta(microseconds=1)
+        time = timestamp_us(when)
     except (ValueError, OverflowError):
         return NO_TIME
     if when.tzinfo is None and meant is not None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, date, datetime
+from datetime import date, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
 
+from trilith.base.units import timestamp_us
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import EVENT_TIME
 from trilith.ingest.sources.json_columns import json_column
@@ -17,8 +18,6 @@ from trilith.model.canonical import text_of
 
 if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def plain_record(record: Any) -> dict[str, Any]:
@@ -43,7 +42,7 @@ def plain_record(record: Any) -> dict[str, Any]:
         try:
             # NaT of pandas is a datetime that does not equal itself.
             is_time = name == EVENT_TIME and isinstance(value, datetime) and value == value
-            found[_text(name)] = _microseconds(value) if is_time else _plain(value)
+            found[_text(name)] = timestamp_us(value) if is_time else _plain(value)
         except (TypeError, UnicodeError, RecursionError) as error:
             raise RecordsError(
                 f"field {name!r} holds {type(value).__name__}: {error}; send strings, numbers, "
@@ -73,13 +72,6 @@ def _plain(value: object) -> Any:
         case date() | Decimal() | UUID() | bytes():
             return text_of(value)
     raise TypeError("this type is not supported in a record")
-
-
-def _microseconds(value: datetime) -> int:
-    """Return microseconds since the Unix epoch. A naive datetime is taken as UTC."""
-    at = value if value.tzinfo else value.replace(tzinfo=UTC)
-    since = at - _EPOCH
-    return (since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds
 
 
 def _text(value: object) -> str:

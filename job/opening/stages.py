@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, NoReturn
 
+from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import with_negatives
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
@@ -132,11 +133,7 @@ def _instant(job: LoadedJob, errors: ErrorLocations, name: str) -> int | None:
             ("stages", name),
             f"found {text}; it should be a date or a time, such as 2026-12-01T00:00:00Z",
         )
-    if found.tzinfo is None:
-        found = found.replace(tzinfo=UTC)
-    # Use integers, because a float would lose microseconds.
-    since = found - datetime(1970, 1, 1, tzinfo=UTC)
-    return (since.days * 86_400 + since.seconds) * _US + since.microseconds
+    return timestamp_us(found)
 
 
 def _in_history(path: tuple[str | int, ...]) -> tuple[str | int, ...]:
