@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
-from trilith.ingest.stream.events import ACTED, COUNTER, NOT, SHOWN
+from trilith.ingest.stream.events import ACTED, ACTION_DELAY, COUNTER, NOT, SHOWN
 from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ def counters_of(
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     columns[TIME] = arrow_array(at_us)
     columns[COUNTER] = pa.repeat(SHOWN if shown else ACTED, rows.num_rows)
+    if not shown:
+        columns[ACTION_DELAY] = arrow_array(chosen.delays_us.max(axis=1))
     return DueExamples(
         pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)), at_us
     )

@@ -34,6 +34,8 @@ _MAX_RECORD_CHARS = 1_000
 # training example that is not counted. SHOWN and ACTED mark count-only records.
 COUNTER = "tally"
 NOT, SHOWN, ACTED = "not", "shown", "acted"
+# The column of an ACTED record with the time from the impression to the action.
+ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
 INTERNAL = "@trilith:"
 # The maximum length of a chunk that skips offsets without records.

@@ -25,7 +25,7 @@ from trilith.ingest.sources.synthetic import (
     WideSyntheticClicks,
 )
 from trilith.ingest.sources.unrelated_files import DataFileFinder, RelatedFilesReader
-from trilith.ingest.stream.events import COUNTER
+from trilith.ingest.stream.events import ACTION_DELAY, COUNTER
 from trilith.job.opening.events import events_address, events_section
 from trilith.job.opening.reader import reader_of, reader_of_job
 from trilith.job.recipe.examples import event_time_of, label_of
@@ -98,7 +98,7 @@ def open_source(
             case KafkaSourceSection():
                 from trilith.job.opening.kafka import open_kafka
 
-                both = [*wanted, *also, COUNTER]
+                both = [*wanted, *also, COUNTER, ACTION_DELAY]
                 topic = open_kafka(section, job.document.folder, both, errors, follow=follow)
                 _check_columns(job, wanted, topic.known_columns(), errors)
                 return topic
@@ -238,7 +238,8 @@ def _open_log(
     follow = follow if section.follow is None else section.follow
     if follow:
         require(job.document, "followed source")
-    names, skip_lost = list(dict.fromkeys([*columns, *also, COUNTER])), section.on_lost == "skip"
+    names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY]))
+    skip_lost = section.on_lost == "skip"
     folder, events = Path(os.path.normpath(path)), events_section(job, errors)
     source: LogSource | ServedLogSource
     if (

@@ -21,12 +21,13 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.planner import resolve
-from trilith.model.assemble import select
+from trilith.model.assemble import concatenated, select
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor
 from trilith.worker import learner_factory
 from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.stream import preparation
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -157,6 +158,38 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
             assert run.progress().examples == 0
             # The next request is told.
             predict.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 2}])
+
+
+@pytest.mark.parametrize("time", ["event_ts_us", "ts"])
+def test_a_late_action_counts_at_its_own_time_for_the_hour_of_its_impression(
+    tmp_path, monkeypatch, time
+):
+    hour_us, counted_batches = 3_600_000_000, []
+    shown_us = SystemClock().now_us() - 3 * hour_us
+    with_counters = preparation._with_counters
+
+    def watch(*given):
+        found = with_counters(*given)
+        counted_batches.append(found.batch)
+        return found
+
+    monkeypatch.setattr(preparation, "_with_counters", watch)
+    keys = {
+        "features": [{"name": "hour", "kind": "hour_of_day"}],
+        "event_time": {"column": time, "unit": "us"},
+        "statistics": "auto",
+        "join": {"labels": {"click": {"window": "1d"}}},
+        "serve": {**LOOP["serve"], "impressions": {}},
+    }
+    with looping(tmp_path, **keys) as (run, _), EventsClient(run.events_address) as events:
+        key = {"request_id": "r", "item": 1}
+        events.append("impressions", {**key, "event_ts_us": shown_us, "ts": shown_us})
+        events.append("actions", {**key, "action": "click", "event_ts_us": shown_us + hour_us})
+        until(lambda: sum(one.size for one in counted_batches) == 2, "both events are counted")
+    both = concatenated(counted_batches)
+    assert both.labels.tolist() == [0, 1]
+    assert both.event_ts_us.tolist() == [shown_us, shown_us + hour_us]
+    assert len(set(both.columns["hour"].fids)) == 1
 
 
 REMEMBERED = [

@@ -7,9 +7,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, column_of, with_columns
+from trilith.ingest.joiner.spec import TIME
 from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.ingest.stream.events import (
+    ACTION_DELAY,
     NO_TIME,
     NOT,
     SHOWN,
@@ -20,6 +23,7 @@ from trilith.ingest.stream.events import (
 from trilith.model.assemble import concatenated, select
 from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
+from trilith.model.numbers import numbers_of
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
 from trilith.worker.metrics.repeats import row_hashes
@@ -28,6 +32,8 @@ from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    import pyarrow as pa
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.base.clock import Clock
@@ -413,24 +419,41 @@ def _with_counters(
 
     These are the valid count-only records in `counters`, plus the training examples not yet counted.
     """
-    found = examples.assemble(counters.columns, counters.event_ts_us)
+    columns, shown_us, counted_us = _as_shown(counters, examples)
+    found = examples.assemble(columns, shown_us)
     if found.bad_rows:
-        usable = np.ones(len(counters.places), np.bool_)
-        usable[[bad.row for bad in found.bad_rows]] = False
-        counters = counters.only(np.flatnonzero(usable))
+        usable = np.delete(np.arange(len(shown_us)), [bad.row for bad in found.bad_rows])
+        counters, counted_us = counters.only(usable), counted_us[usable]
+    batch = replace(found.batch, event_ts_us=counted_us)
     groups, views = counters.slate_starts, counted_as(counters.columns, SHOWN)
     learned = np.full(len(good.places), -1)
-    counted = CountedExamples(found.batch, groups, counters.places, learned, views=views)
+    counted = CountedExamples(batch, groups, counters.places, learned, views=views)
     if seen is not None and len(own := np.flatnonzero(~counted_as(good.columns, NOT))):
         learned[own] = np.arange(len(own))
         counted = CountedExamples(
-            concatenated([select(seen.batch, own), found.batch]),
+            concatenated([select(seen.batch, own), batch]),
             np.concatenate([seen.groups[own], groups]),
             np.concatenate([seen.places[own], counters.places]),
             learned,
             views=np.append(np.ones(len(own), np.bool_), views),
         )
     return counted if counted.batch.size else None
+
+
+def _as_shown(counters: MicroBatch, examples: ExampleSpec) -> tuple[pa.RecordBatch, I64, I64]:
+    """Return count-only records as of their impressions, the impressions' times, and the times to count them at.
+
+    As in a replay, an action counts at its own time, but for the impression's IDs, such as its hour of the day.
+    """
+    columns, times_us = counters.columns, counters.event_ts_us
+    if ACTION_DELAY not in columns.schema.names or isinstance(examples.event_time, OffsetClock):
+        return columns, times_us, times_us
+    delays_us = np.nan_to_num(numbers_of(columns[ACTION_DELAY]).values).astype(np.int64)
+    if examples.event_time.column != TIME:  # the joiner copies other columns from the impression
+        return columns, times_us, times_us + delays_us
+    shown_us = times_us - delays_us
+    at = columns.schema.get_field_index(TIME)
+    return columns.set_column(at, TIME, arrow_array(shown_us)), shown_us, times_us
 
 
 def with_corrected_times(records: MicroBatch) -> tuple[MicroBatch, int]:
