@@ -75,7 +75,9 @@ class OnlineModel:
         replica = replica_of([spec], SystemClock(), make_model=make_model)
         # Answers requests as of the last publish().
         self.predictor = Predictor(plan.examples.features, make_model, replica, SystemClock())
-        training = WorkerSettings(plan.train.metrics, grain=plan.train.grain or "batch")
+        training = WorkerSettings(
+            plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
+        )
         self._learners = LearnerFactory(make_model(), layout, training, Stages(SystemClock()))
         self._learner = self._learners.make_learner(self._client)
         self._lookups = LookupBuilder(layout.tables)

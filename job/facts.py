@@ -15,7 +15,6 @@ from trilith.ps.inspection import describe_optimizer
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.state.names import name_tables_in
-from trilith.worker.grain import trains_per_example
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -86,7 +85,7 @@ def table_facts(plan: Plan) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
-    is_sparse = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
+    is_sparse = plan.train.grain != "batch" and len(plan.shards) == 1
     return [_table_facts(table, members[table.name], is_sparse=is_sparse) for table in tables]
 
 
@@ -204,9 +203,9 @@ def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
 
 
 def cluster_facts(plan: Plan) -> str:
-    if plan.train.grain == "example":
+    if plan.needs_local_shard:
         return (
-            "not possible: per-example updates need a single shard in the same process; set "
+            "not possible: per-example updates without kalman need one local shard; set "
             "train.grain: batch"
         )
     if plan.store is None or plan.store.url.startswith("memory:"):
@@ -218,7 +217,7 @@ def cluster_facts(plan: Plan) -> str:
         f"{cluster.standbys} standby(s) each",
         f"{cluster.workers} worker(s)",
         f"{serve.replicas if cluster.replicas is None else cluster.replicas} replica(s){held}",
-        f"staleness {cluster.staleness}",
+        f"staleness {0 if plan.train.grain == 'example' else cluster.staleness}",
     ]
     return ", ".join(parts)
 

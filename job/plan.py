@@ -111,6 +111,12 @@ class Plan:
         """Whether the job needs a process on the cluster that receives or joins events."""
         return bool(self.cluster.replicas) and self.streams is not None
 
+    @property
+    def needs_local_shard(self) -> bool:
+        """Whether the job demands per-example updates with an optimizer other than Kalman."""
+        rules = [table.stored_rule for table in self.shards[0].tables]
+        return self.train.grain == "example" and "kalman" not in rules
+
     def fitted(self, learned: TrainedModel) -> Plan:
         """Return a copy of the job configuration that uses the recipe, feature order and slots of a stored model."""
         if self.fit_model is None:

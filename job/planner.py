@@ -183,6 +183,8 @@ def resolve(
         data_notes=partial(data_notes, job, examples, workers=workers),
     )
     if spread is not None:
+        if plan.needs_local_shard:
+            require(job.document, "cluster without Kalman")
         check_cluster(plan, errors)
     uses = {
         "--cluster": spread,
@@ -254,8 +256,6 @@ def _model_plan(
     unique = unique_events(job, errors)
 
     def make_shards(number: int) -> tuple[ShardSpec, ...]:
-        if number > 1:
-            require(job.document, "several shards", at=("train", "shards"))
         if len(features.tables) > 1:
             require(job.document, "several tables")
         specs = shard_specs(given, defaults, features, model, number)

@@ -21,6 +21,7 @@ from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
+from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.optimizers.stacking import warm_up_stacking
 from trilith.ps.server.warmup import synthetic_fids
@@ -90,6 +91,8 @@ def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
 def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole) -> None:
     """Train temporary shards on a few synthetic examples, and publish their rows."""
     is_alone = duty in _ALONE
+    if not is_alone and len(specs) == 1 and not plan.needs_local_shard:
+        specs = specs_by_shard(specs[0], 2)  # a remote shard needs the kernels of several shards
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
     client, stages = RoutingClient(shards), Stages(ManualClock())
@@ -98,11 +101,13 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         train.metrics,
         grain=train.grain or "batch",
         learns_once=True,
+        shards=specs,
         enrichers=features.enrichers,
         logs=retrieval_logs(features),
     )
     learner = LearnerFactory(model, layout, settings, stages).make_learner(client)
-    if features.recommended is not None and plan.examples.update_rule is not None:
+    keeps_items = features.recommended is not None and plan.examples.update_rule is not None
+    if keeps_items or (train.grain == "example" and len(shards) > 1):
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     heads = len(plan.examples.label.loss.heads)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))

@@ -10,9 +10,17 @@ import numpy as np
 from trilith.base.errors import PsError, ShapeError
 from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_push
 from trilith.ps.kernels.routing import group_by_shard
-from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.messages import (
+    WITH_STATE,
+    Origin,
+    Pulled,
+    Push,
+    PushReceipt,
+    RowGradients,
+    StateUpdate,
+)
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
@@ -117,7 +125,7 @@ class RoutingClient:
                 table: route.fids[route.of(number)]
                 for table, route in routes.items()
                 # With no fids, query the first shard to get the table's width.
-                if route.has(number) or (number == 0 and len(route.fids) == 0)
+                if dense or route.has(number) or (number == 0 and len(route.fids) == 0)
             }
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
@@ -129,8 +137,7 @@ class RoutingClient:
             return self.shards[0].begin_push(push)
         for table, gradients in push.rows.items():
             _check_rows(table, gradients)
-        for name, grad in push.dense.items():
-            check_gradient(f"dense variable {name!r}", grad)
+        check_push(push.rows, push.dense)
         rows = self._split_rows(push.rows)
         dense, state = self._split_dense(push.dense), self._split_state(push.state)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
@@ -188,7 +195,7 @@ class RoutingClient:
 
     def _owner(self, name: str) -> int:
         if name not in self._dense_owners:
-            self._dense_owners[name] = dense_owner(name, self._map)
+            self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._map)
         return self._dense_owners[name]
 
     def _route(self, fids: U64) -> _Route:
@@ -204,7 +211,7 @@ class RoutingClient:
         split: list[dict[str, RowGradients]] = [{} for _ in self.shards]
         for table, gradients in rows.items():
             route = self._route(gradients.fids)
-            grads = gradients.grads[route.order]
+            grads = gradients.grads.take(route.order, axis=0)
             counts = gradients.counts[route.order]
             projections = gradients.projections
             projections = None if projections is None else projections[route.order]
@@ -220,7 +227,7 @@ class RoutingClient:
         for table, update in state.items():
             update.check(table)
             route = self._route(update.fids)
-            rows = update.rows[route.order]
+            rows = update.rows.take(route.order, axis=0)
             for number, part in enumerate(split):
                 if route.has(number):
                     part[table] = StateUpdate(route.fids[route.of(number)], rows[route.of(number)])
@@ -247,7 +254,7 @@ def _collected(parts: Sequence[PendingCall[T]]) -> list[T]:
 
 
 def _check_rows(table: str, gradients: RowGradients) -> None:
-    """Check the shapes that routing needs and that gradients are finite. The shards check the rest."""
+    """Check the shapes that routing needs. The shards check the rest."""
     n = gradients.fids.shape[0]
     if gradients.grads.shape[:1] != (n,) or gradients.counts.shape != (n,):
         raise ShapeError(
@@ -255,4 +262,3 @@ def _check_rows(table: str, gradients: RowGradients) -> None:
             f"{list(gradients.grads.shape)} and counts {list(gradients.counts.shape)} do not match; "
             "pass uint64[n], float32[n, width] and uint32[n]"
         )
-    check_gradient(f"table {table!r}", gradients.grads)

@@ -12,9 +12,10 @@ import xxhash
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.block.block import DenseDelta
 from trilith.ps.dense_slices import slice_of
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_push
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.messages import WITH_STATE
 from trilith.ps.optimizers import RunningMean, SampleMerger
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.table.arrays import for_kernel
@@ -182,22 +183,27 @@ class DenseStore:
         """Return a copy of every variable's weights, by name."""
         return {name: variable.weights.copy() for name, variable in self._variables.items()}
 
+    def words(self, name: str) -> F32:
+        """Return a view of a variable's weights and optimizer state."""
+        return self._known(name).words
+
     def check(self, grads: Mapping[str, F32]) -> None:
         """Validate gradients before any of them is applied.
 
         Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
         """
         for name, grad in grads.items():
-            spec = self._known(name).spec
-            shape = spec.shape
-            if isinstance(spec.optimizer, SampleMerger):
+            variable = self._known(name.removesuffix(WITH_STATE))
+            spec = variable.spec
+            shape = spec.shape if name in self else (2, variable.words.size)
+            if name in self and isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.check(name, shape, grad)
             elif grad.shape != shape or grad.dtype != np.float32:
                 raise ShapeError(
                     f"gradient of dense variable {name!r} is {grad.dtype}{list(grad.shape)}, "
                     f"expected float32{list(shape)}"
                 )
-            check_gradient(f"dense variable {name!r}", grad)
+        check_push({}, grads)
 
     def apply(
         self, grads: Mapping[str, F32], origin: Origin | None = None, version: int = 0
@@ -207,6 +213,10 @@ class DenseStore:
         `origin` identifies the weights that stale gradients were computed at. `version` counts pushes so far.
         """
         for name, grad in grads.items():
+            if name.endswith(WITH_STATE):
+                _, words, _ = self.lend(name.removesuffix(WITH_STATE))
+                words[:] = grad[0] + grad[1] * words
+                continue
             variable = self._variables[name]
             spec = variable.spec
             variable.moved = True

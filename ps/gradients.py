@@ -8,9 +8,12 @@ import numpy as np
 
 from trilith.base.errors import NonFiniteGradientError, NonFiniteWeightsError
 from trilith.ps.kernels.magnitude import largest_magnitude
+from trilith.ps.messages import WITH_STATE, RowGradients
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32
     from trilith.ps.block.block import Block
     from trilith.ps.shard_spec import ShardSpec
@@ -25,6 +28,16 @@ def check_gradient(where: str, grads: F32) -> None:
     flat = for_kernel(np.ascontiguousarray(grads, np.float32)).reshape(-1)
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
+
+
+def check_push(rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> None:
+    """Raise NonFiniteGradientError if a shard would reject these updates."""
+    for key, gradients in rows.items():
+        check_gradient(f"table {key.removesuffix(WITH_STATE)!r}", gradients.grads)
+    for key, grad in dense.items():
+        # Optimizer state has sums of squares, so it only needs to be finite.
+        if not (key.endswith(WITH_STATE) and np.isfinite(grad).all()):
+            check_gradient(f"dense variable {key.removesuffix(WITH_STATE)!r}", grad)
 
 
 def check_weights(spec: ShardSpec, block: Block) -> Block:

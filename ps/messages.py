@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.stream import Spans
 
+# In a pull or push, this suffix of a name means weights together with optimizer state (ps.working_copy).
+WITH_STATE = "\twith state"
+
 
 @dataclass(frozen=True, slots=True)
 class RowGradients:
@@ -24,6 +27,7 @@ class RowGradients:
 
     fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
     projections: float32[n] for delay compensation (ps.delay), or None to apply the gradients unchanged.
+    For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions.
     """
 
     fids: U64

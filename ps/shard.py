@@ -18,7 +18,8 @@ from trilith.ps.digest import digest_of
 from trilith.ps.example_push import ShardSteps, check_optimizer, learn_checked
 from trilith.ps.gradients import check_gradient, check_weights
 from trilith.ps.handle import Done
-from trilith.ps.messages import Pulled, PushReceipt, ShardStats
+from trilith.ps.messages import WITH_STATE, Pulled, PushReceipt, ShardStats
+from trilith.ps.optimizers.kalman import LINEAR
 from trilith.ps.progress import Progress
 from trilith.ps.shard_spec import ShardSpec
 from trilith.ps.state.tables import StateTables
@@ -79,7 +80,11 @@ class Shard:
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
         """Return a copy of the rows for each table's fids: uint64[n] -> float32[n, width]."""
-        return {name: self.table(name).pull(wanted) for name, wanted in fids.items()}
+        rows = {}
+        for key, wanted in fids.items():
+            table = self.table(key.removesuffix(WITH_STATE))
+            rows[key] = table.pull(wanted) if key in self._tables else table.pull_with_state(wanted)
+        return rows
 
     def pull_dense(self) -> dict[str, F32]:
         """Return copies of the dense variables."""
@@ -102,9 +107,9 @@ class Shard:
         if self._is_repeat(push):
             return PushReceipt(applied=False)
         now_s = self._progress.now_s(push.event_ts_us)
-        for name, gradients in push.rows.items():
-            table = self.table(name)
-            table.check(gradients, now_s=now_s)
+        for key, gradients in push.rows.items():
+            name = key.removesuffix(WITH_STATE)
+            self.table(name).check(gradients, now_s=now_s, with_state=key != name)
             check_gradient(f"table {name!r}", gradients.grads)
         for name, update in push.state.items():
             self.table(name).check_update(update, now_s=now_s)
@@ -112,8 +117,9 @@ class Shard:
 
         salt = self._progress.salt()
         created = rejected = 0
-        for name in sorted(push.rows):
-            gradients = self._current(name, push.rows[name], push.origin)
+        for key, given in sorted(push.rows.items()):
+            name = key.removesuffix(WITH_STATE)
+            gradients = self._current(name, given, push.origin) if key == name else given
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             rejected += turned_away
@@ -124,8 +130,10 @@ class Shard:
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
         """Pull rows, and dense variables if `dense` is set, synchronously."""
-        versions = (self._progress.pushes_applied,)
-        return Done(Pulled(self.pull(fids), self.pull_dense() if dense else {}, versions))
+        variables = self.pull_dense() if dense else {}
+        if LINEAR in variables and any(key.endswith(WITH_STATE) for key in fids):
+            variables[LINEAR + WITH_STATE] = self._dense.words(LINEAR).copy()
+        return Done(Pulled(self.pull(fids), variables, (self._progress.pushes_applied,)))
 
     def begin_push(self, push: Push) -> Done[PushReceipt]:
         return Done(self.push(push))

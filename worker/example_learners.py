@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
@@ -18,8 +18,9 @@ from trilith.model.platt import log_odds
 from trilith.model.sample_weights import with_scaled_weights
 from trilith.model.stage import PipelineSpec
 from trilith.ps.handle import ExampleShard
-from trilith.ps.messages import ExamplePush, RowGradients
-from trilith.worker.learners import Ready, SynchronousLearner
+from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
+from trilith.ps.working_copy import WorkingCopy
+from trilith.worker.learners import Outcome, Ready, SynchronousLearner
 from trilith.worker.step import (
     BatchResult,
     empty_step,
@@ -31,7 +32,7 @@ from trilith.worker.step import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
@@ -39,17 +40,16 @@ if TYPE_CHECKING:
     from trilith.model.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
+    from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation
 
 
 class ExampleLearner(SynchronousLearner):
-    """A learner that trains logistic regression or a factorization machine one example at a time.
+    """A learner that trains one example at a time, inside the job's only shard in this process.
 
-    The job's only shard must be in this process, because a single call reads and writes its rows.
+    A deep model's factorization machine trains per example, and its layers train per batch (ADR 0027).
     """
-
-    needs_lookups = False
 
     def __init__(
         self,
@@ -60,11 +60,7 @@ class ExampleLearner(SynchronousLearner):
         model: Model | None = None,
         compensation: Compensation | None = None,
     ) -> None:
-        """Create the learner. It uses `model` exclusively until close(). Without a model, the loss is
-        logistic.
-
-        Raises WorkerError if the features span several tables or the job has several shards.
-        """
+        """Create the learner, which uses `model` exclusively. Raises WorkerError if there are several tables."""
         super().__init__(generation, stages)
         if model is None:
             model = Pipeline(partial(build_model, "logistic"), PipelineSpec(layout, initial_bias=0))
@@ -77,31 +73,21 @@ class ExampleLearner(SynchronousLearner):
                 f"per-example training needs all features in one table, not in {len(tables)} "
                 f"({', '.join(tables)}); use one table, or set grain: batch"
             )
-        if len(client.shards) != 1:
-            raise WorkerError(
-                f"per-example training needs one shard, not {len(client.shards)}; set shards: 1, or "
-                "grain: batch"
-            )
         self._table = tables[0]
         self._fields = layout.fields
         # If each field has one fid and its own slot, no example can contain a fid twice.
         self._distinct = all(field.pooling is None for field in layout.fields) and len(
             {field.slot for field in layout.fields}
         ) == len(layout.fields)
-        shard = client.shards[0]
-        if not isinstance(shard, ExampleShard):
-            raise WorkerError(
-                "per-example training needs the shard in the worker's process; set grain: batch, or "
-                "run the job in one process"
-            )
-        self._shard = shard
+        self._client, self.needs_lookups = client, self._model.is_layered
 
     def _learn(self, ready: Ready) -> BatchResult:
         clock = self._stages.clock
         began_s = clock.monotonic_s()
-        dense = {} if ready.prepared.batch.weights is None else self._shard.pull_dense()
-        batch, histogram, unit = with_scaled_weights(ready.prepared.batch, self._loss, dense)
-        examples = self._push_of(ready._replace(prepared=replace(ready.prepared, batch=batch)))
+        pulled = self._pull(ready)
+        pulled_s = clock.monotonic_s()
+        batch, histogram, unit = with_scaled_weights(ready.prepared.batch, self._loss, pulled.dense)
+        examples = self._push_of(ready, batch, pulled)
         if histogram:
             examples = replace(examples, statistics={**examples.statistics, **histogram})
         if (state := ready.state).updates:
@@ -110,19 +96,39 @@ class ExampleLearner(SynchronousLearner):
             examples = replace(examples, state=updates, event_ts_us=event_ts_us)
         final: list[F32] = []
         if self._model.outputs and batch.size:
-            observed = partial(self._observed, batch, examples, self._shard.pull_dense(), final)
+            observed = partial(self._observed, batch, examples, pulled.dense, final)
             examples = replace(examples, observed=observed)
         try:
-            learned = self._shard.learn_examples(examples)
-            learned = final[0] if final else learned
-            return BatchResult(learned, gradients=examples.statistics, metrics_unit=unit)
+            predictions, push = self._train(examples, ready, pulled)
+            predictions = final[0] if final else predictions
+            self._stages.add("pull", pulled_s - began_s)
+            self._stages.add("compute", clock.monotonic_s() - pulled_s)
+            result = BatchResult(predictions, gradients=examples.statistics, metrics_unit=unit)
+            return result if push is None else self._send(ready, push, result)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
-            step = empty_step(batch).without_gradients(reason)
-            receipt = self._shard.push(step.push(self._generation, state))
-            return BatchResult(None, reason if receipt.applied else None)
-        finally:
-            self._stages.add("compute", clock.monotonic_s() - began_s)
+            push = empty_step(batch).without_gradients(reason).push(self._generation, state)
+            return self._send(ready, push, BatchResult(None, reason))
+
+    def _send(self, ready: Ready, push: Push, result: BatchResult) -> BatchResult:
+        # Even if the call fails, it may have reached some shards.
+        self._in_doubt = Outcome.of(ready.prepared, result)
+        with self._stages.spent_on("push"):
+            return result if self._client.push(push).applied else BatchResult(None)
+
+    def _pull(self, ready: Ready) -> Pulled:
+        """Return the parameters that the stages and layers need."""
+        model, is_weighted = self._model, ready.prepared.batch.weights is not None
+        fids = {self._table: ready.lookups[self._table].fids} if model.is_layered else {}
+        if fids or is_weighted or model.core_layout.numbers or model.offsets or model.outputs:
+            return self._client.begin_pull(fids, dense=True).result()
+        return Pulled({})
+
+    def _train(
+        self, examples: ExamplePush, _: Ready, __: Pulled, /
+    ) -> tuple[F32 | None, Push | None]:
+        """Return the predictions, or None for a repeated batch, and any push that remains to be sent."""
+        return cast("ExampleShard", self._client.shards[0]).learn_examples(examples), None
 
     def _observed(
         self,
@@ -138,16 +144,26 @@ class ExampleLearner(SynchronousLearner):
         final.append(sigmoid(logits))
         return updates
 
-    def _push_of(self, ready: Ready) -> ExamplePush:
-        model = self._model
-        dense = self._shard.pull_dense() if model.core_layout.numbers or model.offsets else {}
-        inputs, offsets, updates = model.prepare_examples(ready.prepared.batch, dense)
-        return replace(self._flat(ready), inputs=inputs, logits=offsets, statistics=updates)
-
-    def _flat(self, ready: Ready) -> ExamplePush:
-        batch = ready.prepared.batch
+    def _push_of(self, ready: Ready, batch: Batch, pulled: Pulled) -> ExamplePush:
+        """Run the input stages and the layers, and return the examples with their results."""
+        model, vectors = self._model, None
+        origin = self._compensation.origin(ready.prepared, pulled) if self._compensation else None
+        if not (model.is_layered and batch.size):
+            inputs, logits, updates = model.prepare_examples(batch, pulled.dense)
+        else:
+            found = model.forward_layered(Inputs(batch, ready.lookups, pulled.rows, pulled.dense))
+            predictions = self._loss.predictions(found.logits)
+            taught = model.backward_layers(errors_of(batch, self._loss, found.logits, predictions))
+            inputs, logits, updates = found.inputs, found.layers, dict(taught.dense)
+            lookup = ready.lookups[self._table]
+            vectors = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts)
+            if origin:
+                vectors = projected(vectors, pulled.rows[self._table])
         flat = ready.flat or flatten(batch, self._fields)
-        return self.examples_of(batch, flat, ready.prepared.slates)
+        push = self.examples_of(batch, flat, ready.prepared.slates)
+        return replace(
+            push, inputs=inputs, logits=logits, statistics=updates, vectors=vectors, origin=origin
+        )
 
     def examples_of(self, batch: Batch, flat: Flat, slates: I64 | None = None) -> ExamplePush:
         """Return a batch as a push of examples, before any stage has run."""
@@ -174,38 +190,25 @@ class ExampleLearner(SynchronousLearner):
         )
 
 
-class LayeredLearner(ExampleLearner):
-    """A learner that trains a deep model's factorization machine per example and its layers per batch.
+class CopyLearner(ExampleLearner):
+    """A per-example learner for several or remote shards, which trains a copy of each batch's rows."""
 
-    The model therefore starts out like a plain factorization machine and adapts just as quickly.
-    """
+    def __init__(self, specs: Sequence[ShardSpec], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._copy, self.needs_lookups = WorkingCopy(specs, self._table), True
 
-    needs_lookups = True
+    def _pull(self, ready: Ready) -> Pulled:
+        fids, key = ready.lookups[self._table].fids, self._table + WITH_STATE
+        self._stages.at = "pull"
+        pulled = self._client.begin_pull({key: fids}, dense=True).result()
+        self._stages.at = "compute"
+        self._copy.table.rows.refill(fids, pulled.rows[key])
+        rows = {self._table: self._copy.table.pull(fids)} if self._model.is_layered else {}
+        return Pulled(rows, pulled.dense, pulled.versions)
 
-    def _push_of(self, ready: Ready) -> ExamplePush:
-        batch, lookups = ready.prepared.batch, ready.lookups
-        if batch.size == 0:
-            return super()._push_of(ready)
-        fids = {table: lookup.fids for table, lookup in lookups.items()}
-        pulled = self._shard.begin_pull(fids, dense=True).result()
-        found = self._model.forward_layered(Inputs(batch, lookups, pulled.rows, pulled.dense))
-        predictions = self._loss.predictions(found.logits)
-        taught = self._model.backward_layers(
-            errors_of(batch, self._loss, found.logits, predictions)
-        )
-        lookup = lookups[self._table]
-        vectors, origin = RowGradients(lookup.fids, taught.rows[self._table], lookup.counts), None
-        if self._compensation is not None:
-            vectors = projected(vectors, pulled.rows[self._table])
-            origin = self._compensation.origin(ready.prepared, pulled)
-        return replace(
-            self._flat(ready),
-            inputs=found.inputs,
-            logits=found.layers,
-            vectors=vectors,
-            origin=origin,
-            statistics=taught.dense,
-        )
+    def _train(self, examples: ExamplePush, ready: Ready, pulled: Pulled, /) -> tuple[F32, Push]:
+        lookup = ready.lookups[self._table]
+        return self._copy.train(examples, lookup.fids, lookup.counts, pulled.dense)
 
 
 def example_learner(
@@ -215,12 +218,16 @@ def example_learner(
     generation: int,
     stages: Stages,
     compensation: Compensation | None = None,
+    specs: Sequence[ShardSpec] = (),
 ) -> ExampleLearner:
-    """Create a per-example learner. Raises WorkerError unless the job has one table and one local shard."""
-    kind = LayeredLearner if Pipeline.of(model).is_layered else ExampleLearner
-    return kind(layout, client, generation, stages, model, compensation)
+    """Create a per-example learner. Several or remote shards need their `specs` and the Kalman optimizer."""
+    if not has_local_shard(client):
+        return CopyLearner(specs, layout, client, generation, stages, model, compensation)
+    # In the shard, only the gradients of layers can be stale.
+    compensation = compensation if Pipeline.of(model).is_layered else None
+    return ExampleLearner(layout, client, generation, stages, model, compensation)
 
 
 def has_local_shard(client: RoutingClient) -> bool:
-    """Return whether the job's only shard is in this process, as per-example training requires."""
+    """Return whether the job's only shard is in this process."""
     return len(client.shards) == 1 and isinstance(client.shards[0], ExampleShard)

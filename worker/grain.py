@@ -3,7 +3,7 @@
 from typing import Literal
 
 # batch: one update per mini-batch. example: each example sees the updates of all earlier examples. auto: per
-# example if the shards allow it, which resharding can change during a run.
+# example while the job's only shard is in the worker's process, and otherwise per batch.
 Grain = Literal["batch", "example", "auto"]
 
 

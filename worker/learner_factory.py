@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.model.retrieval_logs import RetrievalLog
     from trilith.ps.client import RoutingClient
+    from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.metrics.spec import MetricsSpec
@@ -77,6 +78,7 @@ class WorkerSettings:
     max_wait_s: float = MAX_WAIT_S
     make_recommender: Callable[[], Recommends] | None = None
     waiting: WaitingFolder | None = None
+    shards: Sequence[ShardSpec] = ()
 
 
 class LearnerFactory:
@@ -135,8 +137,9 @@ class LearnerFactory:
         shards, is_local = len(client.shards), has_local_shard(client)
         self._is_by_example = trains_per_example(settings.grain, shards, is_local=is_local)
         if self._is_by_example:
+            shared = None if is_alone else compensation  # these learners do not pipeline
             return example_learner(
-                model, self._layout, client, own.generation, stages, compensation
+                model, self._layout, client, own.generation, stages, shared, settings.shards
             )
         if settings.staleness == 0:
             return BatchLearner(model, client, own.generation, stages, compensation)

@@ -15,7 +15,7 @@ from trilith.model.fids import IDENTITY_BITS
 from trilith.model.pipeline import Pipeline
 from trilith.model.sample_weights import with_scaled_weights
 from trilith.ps.delay import projections
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_push
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
 from trilith.ps.state.names import encoded_names
 
@@ -111,10 +111,7 @@ class TrainingStep:
 
     def check(self) -> None:
         """Raise NonFiniteGradientError if a shard would reject these gradients."""
-        for table, gradients in self.rows.items():
-            check_gradient(f"table {table!r}", gradients.grads)
-        for name, grad in self.dense.items():
-            check_gradient(f"dense variable {name!r}", grad)
+        check_push(self.rows, self.dense)
 
     def learned(self, *, applied: bool) -> BatchResult:
         """Return the batch's result. A duplicate push (`applied` is False) never counts as dropped."""

@@ -103,6 +103,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         max_wait_s=train.max_wait_s,
         make_recommender=_make_recommender(plan),
         waiting=None if train.delay is None else waiting_folder(plan),
+        shards=plan.shards,
     )
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import Decision, ModelRecipe
+from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
 from trilith.model.features.statistic import VIEW
@@ -141,9 +141,11 @@ class Defaults:
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
         is_standard = layout.standardised and layout.normalised == layout.numbers
         if is_standard and not self._model.has_layers:
-            # The slopes of a regression must reach a norm of up to 2. Several shards take few, large batches.
+            # The slopes of a regression must reach a norm of up to 2.
             train = self.job.settings.train
-            rate = 2 if train.shards > 1 and train.grain != "batch" else 0.5
+            # Stores of earlier releases train several shards in few, large batches.
+            is_legacy = self.recipe.version == LEGACY_VERSION
+            rate = 2 if is_legacy and train.shards > 1 and not train.grain else 0.5
             return AdaGrad(learning_rate=rate / (1 + layout.dense_width) ** 0.5)
         if self.supports_per_example:
             return AdaGrad(initial_accumulator=1.0)

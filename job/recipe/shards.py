@@ -193,6 +193,8 @@ def _table_spec(
         needs_kalman = defaults.loss.of_numbers or not job.settings.model.is_linear
         key = "optimizer" if needs_kalman else "initializer"
         require(job.document, "optimizer other than Kalman", at=(*path, key))
+        if shards > 1:
+            require(job.document, "shards without Kalman", at=("train", "shards"))
     state = np.ones((1, optimizer.state_width(1)), np.float32)
     if job.settings.serve.uncertainty and optimizer.evidence(state) is None:
         require(job.document, "optimizer without confidence")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import Decision, TrainingMode
+from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import delay_of
 from trilith.job.recipe.examples import heads_of
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
-    from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.ps.optimizers import Optimizer
@@ -45,6 +44,7 @@ _BANDIT_EXAMPLES = 256
 _OF_LAYERS = Growth(19, 3)
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
 _OF_EXAMPLES = Growth(16, 2)
+_LOCAL_ONLY = "per-example updates need one local shard"
 
 
 def training_mode(
@@ -57,15 +57,12 @@ def training_mode(
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
     job, settings, tables = given.job, given.job.settings, shards[0].tables
-    grain = _grain(job, [one.optimizer for one in tables if one.name in features.tables])
+    grain = _grain(given, [one.optimizer for one in tables if one.name in features.tables])
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    if grain.value == "auto" and not per_example:
-        reason = "the job has several shards" if is_local else "the job runs on a cluster"
-        updates = Decision("per batch", reason, "train.shards" if is_local else "")
     growth = None
     if not (settings.train.batch_size or heads_of(job)):
-        is_alone = len(shards) == settings.train.workers == 1
+        is_alone = is_local and settings.train.workers == 1
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
             growth = _OF_LAYERS if settings.statistics and is_grouped else None
@@ -77,8 +74,9 @@ def training_mode(
     return TrainingMode(updates, size, grain.value, growth)
 
 
-def _grain(job: LoadedJob, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
+def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
     """Return the grain that suits a model with these row optimizers, wherever its shards are."""
+    job = given.job
     settings, defaults, sampling = job.settings, Defaults(job), sampling_of(job)
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
@@ -90,11 +88,16 @@ def _grain(job: LoadedJob, optimizers: Sequence[Optimizer]) -> Decision[Grain]:
     if not isinstance(optimizers[0], Kalman):
         if not settings.model.is_linear or defaults.loss.of_numbers:
             return Decision("batch", "per-example updates need the kalman optimizer", "tables")
-    elif sampling is not None and sampling.correction == "weight":
+        return Decision("auto", f"{_LOCAL_ONLY} without kalman", "tables")
+    if sampling is not None and sampling.correction == "weight":
         # The Kalman filter treats one example of weight 100 as less than 100 examples, and would
         # overpredict severalfold.
         return Decision("batch", "the negatives are weighted", "negatives.correction")
-    return Decision("auto", "the default for this model", "train.grain")
+    if given.version == LEGACY_VERSION:
+        return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
+    if job.document.at(("cluster", "staleness")):
+        return Decision("auto", f"{_LOCAL_ONLY} with pipelining", "cluster.staleness")
+    return Decision("example", "the default for this model", "train.grain")
 
 
 def batch_size_of(given: RecipeInputs, recipe: ModelRecipe) -> int:
@@ -118,8 +121,10 @@ def batch_size_of(given: RecipeInputs, recipe: ModelRecipe) -> int:
 
 def batch_sizes(train: TrainSection, shards: int) -> Callable[[int], int]:
     """Return the function that gives the batch size after a number of records."""
-    # A running job that gets more shards stops updating per example.
-    if train.growth is None or (train.growth == _OF_EXAMPLES and shards > 1):
+    # A running job that gets more shards may stop updating per example.
+    if train.growth is None or (
+        train.growth == _OF_EXAMPLES and shards > 1 and train.grain == "auto"
+    ):
         return lambda _: train.batch_size
     return partial(train.growth.size_at, train.batch_size)
 

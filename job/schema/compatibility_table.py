@@ -60,14 +60,15 @@ USES = (
     *("score", "--predictions", "explain", "ONNX export", "compare or tune", "backtest"),
     *("Model", "Model.predict", "Model.embeddings", "Model.learn_one", "argument y"),
     *("DataFrame", "short DataFrame", "followed source", "Delta or Iceberg table", "object store"),
-    *("--cluster", "--parts", "several shards", "several tables", "batch updates"),
+    *("--cluster", "--parts", "several tables", "batch updates"),
+    *("shards without Kalman", "cluster without Kalman"),
     *("optimizer other than Kalman", "optimizer without confidence"),
     *("challenger", "host with Predict", "host with Recommend"),
 )
 
 _ADD_TIME = "add event_time: {column: ..., unit: s}"
 _IN_ORDER = "its state depends on the order of events, so examples must not repeat"
-_ONE_SHARD = "per-example updates need a single shard in the same process"
+_ONE_SHARD = "without kalman, per-example updates need a single shard in the same process"
 
 # The first rule that matches gives the error.
 REJECTED = {
@@ -188,9 +189,12 @@ REJECTED = {
         "train.grain: example": "per-example updates need a model of kind logistic, fm or deepfm",
     },
     "train.grain: example": {
-        "--cluster": f"{_ONE_SHARD}; set grain: batch, or run without --cluster",
-        "several shards": f"{_ONE_SHARD}; set shards: 1, or grain: batch",
+        "cluster without Kalman": f"{_ONE_SHARD}; set grain: batch, or run without --cluster",
+        "shards without Kalman": f"{_ONE_SHARD}; set shards: 1, or grain: batch",
         "several tables": "per-example updates need all features in one table; put them into one, or set grain: batch",
+    },
+    "train.grain: example and --cluster": {
+        "cluster.staleness > 0": "per-example updates are not pipelined; leave staleness out",
     },
     "train.grain: example and optimizer other than Kalman": {
         "regression, model.kind: fm|deepfm": "per-example updates of this model need kalman; leave the optimizer "

@@ -38,7 +38,7 @@ class TrainSection:
         Literal["batch", "example", "auto"] | None, written_as(Literal["batch", "example"] | None)
     ] = key(
         "Whether to update the weights once per batch or after every example. Per-example updates get "
-        "more from each example, and need a logistic, fm or deepfm model with one shard in one process "
+        "more from each example, and need a logistic, fm or deepfm model "
         "(deepfm's layers still update per batch). null: per example if possible.",
         "example",
         default=None,

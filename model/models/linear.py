@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.model import DenseShape
+from trilith.ps.optimizers import kalman
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
 
-LINEAR = "linear"
+LINEAR = kalman.LINEAR
 # No feature has an empty name.
 _BIAS = ("", 1)
 

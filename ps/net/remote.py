@@ -20,7 +20,7 @@ from trilith.base.errors import (
 from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_push
 from trilith.ps.messages import Pulled
 from trilith.ps.net import connection, messages
 from trilith.ps.net.messages import TargetShard
@@ -115,10 +115,7 @@ class RemoteShard:
 
         The arrays may be reused once this returns. Invalid gradients are rejected before they are sent.
         """
-        for table, part in push.rows.items():
-            check_gradient(f"table {table!r}", part.grads)
-        for name, grad in push.dense.items():
-            check_gradient(f"dense variable {name!r}", grad)
+        check_push(push.rows, push.dense)
         request = messages.push_request(self._requested, push)
         deadline_s = self._clock.monotonic_s() + self._deadline_s
         with self._changing:

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 # Extra dense variables for per-example training. BASE_RATE is the observed positive rate, if the model starts
 # from it. GAINS has one row that belongs to no feature, and then each feature's gain minus one and the mean
-# square of the gain's updates.
+# square of the gain's updates. LINEAR has the bias and the weights of the numeric inputs.
+LINEAR = "linear"
 BASE_RATE = "base_rate"
 GAINS = "gains"
 _LARGEST_FIELDS = 65_536

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.messages import Push, RowGradients, StateUpdate
+from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
@@ -64,6 +64,10 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
             state[table.name] = StateUpdate(own, zeros)
         else:
             rows[table.name] = RowGradients(own, zeros, np.ones(own.size, np.uint32))
+        if table.stored_rule == "kalman":
+            whole = np.ones((own.size, table.width + table.state_width), np.float32)
+            trained = replace(rows[table.name], grads=whole, projections=zeros[:, 0])
+            rows[table.name + WITH_STATE] = trained
     dense = {name: np.zeros_like(value) for name, value in shard.pull_dense().items()}
     for one in shard.spec.dense:
         if isinstance(one.optimizer, SampleMerger):

@@ -17,21 +17,23 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import TableSpec
 
 
-def check_gradients(spec: TableSpec, gradients: RowGradients) -> None:
+def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: bool = False) -> None:
     """Raise ShapeError if gradients have the wrong shape or dtype for the table."""
-    n = gradients.fids.size
+    n, width = gradients.fids.size, spec.width + (spec.state_width if with_state else 0)
     if spec.is_state:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != np.uint64 or gradients.fids.ndim != 1:
         raise ShapeError(f"table {spec.name!r}: feature IDs must be uint64[n]")
-    if gradients.grads.shape != (n, spec.width) or gradients.grads.dtype != np.float32:
+    if gradients.grads.shape != (n, width) or gradients.grads.dtype != np.float32:
         raise ShapeError(
-            f"table {spec.name!r}: gradients for {n} feature IDs must be float32[{n}, {spec.width}], "
+            f"table {spec.name!r}: gradients for {n} feature IDs must be float32[{n}, {width}], "
             f"not {gradients.grads.dtype}{list(gradients.grads.shape)}"
         )
     if gradients.counts.shape != (n,) or gradients.counts.dtype != np.uint32:
         raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
     projections = gradients.projections
+    if with_state and projections is None:
+        raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")
     if projections is not None and (projections.shape != (n,) or projections.dtype != np.float32):
         raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
 

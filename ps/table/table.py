@@ -14,6 +14,7 @@ from trilith.ps.kernels import index, pull, push
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
+from trilith.ps.state.kernels.keep import merge_rows
 from trilith.ps.table import bulk
 from trilith.ps.table.arrays import as_fids, for_kernel, scratch
 from trilith.ps.table.capacity import excess_rows, make_room
@@ -24,7 +25,7 @@ from trilith.ps.table.rows import TableRows
 from trilith.ps.table.sealing import Sealing, export
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, U32, U64, Bool
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
@@ -120,6 +121,15 @@ class Table:
         )
         return out, int(missing)
 
+    def pull_with_state(self, fids: U64) -> F32:
+        """Return whole rows as ps.kernels.layout describes them, float32[n, stride]. Missing rows are zeros."""
+        rows, stride = self._rows, self._rows.layout.stride
+        layout = rows.layout._replace(weights_at=0, width=stride)
+        policies = rows.policies._replace(leading_zeros=stride)
+        out = np.empty((fids.size, stride), np.float32)
+        pull.pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
+        return out
+
     def evidence(self, fids: U64) -> F32:
         """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
         rows, optimizer, there = self._rows, self.spec.optimizer, self.contains(fids)
@@ -131,12 +141,12 @@ class Table:
         found[there] = optimizer.evidence(state[:, None])
         return found
 
-    def check(self, gradients: RowGradients, *, now_s: int = 0) -> None:
+    def check(self, gradients: RowGradients, *, now_s: int = 0, with_state: bool = False) -> None:
         """Raise ShapeError or TableFullError if the gradients could not all be applied at event time now_s.
 
         If the table is nearly full, the check assumes that every new feature ID would get a row.
         """
-        check_gradients(self.spec, gradients)
+        check_gradients(self.spec, gradients, with_state=with_state)
         self.check_room(gradients.fids, now_s=now_s)
 
     def check_update(self, update: StateUpdate, *, now_s: int = 0) -> None:
@@ -158,50 +168,22 @@ class Table:
         """Apply one optimizer step per feature ID, adding rows for new IDs that the admission policy accepts.
 
         Call check() first. Returns the number of rows created and of ID occurrences that were not admitted.
+        Rows that come with optimizer state are merged instead (ps.working_copy).
 
         now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """
-        rows = self._rows
-        fids = as_fids(gradients.fids)
-        grads = for_kernel(gradients.grads).reshape(-1)
-        occurrences = for_kernel(gradients.counts)
-        mixed, found = scratch()
-        missing = np.empty(fids.size, dtype=np.int64)
-        now_s = self._advance(now_s)
+        rows, fids, now_s = self._rows, as_fids(gradients.fids), self._advance(now_s)
         if self.spec.on_full == "error":
             make_room(rows, fids)
-        n_missing = push.push_found(
-            rows.arrays,
-            rows.layout,
-            rows.policies,
-            fids,
-            grads,
-            occurrences,
-            now_s,
-            rows.epoch,
-            mixed,
-            found,
-            missing,
-        )
-        if not n_missing:
-            return 0, 0
         counters = rows.arrays.counters
         admitted, rejected = int(counters[index.ADMITTED]), int(counters[index.REJECTED])
-        push.push_missing(
-            rows.arrays,
-            rows.layout,
-            rows.policies,
-            fids,
-            grads,
-            for_kernel(gradients.counts),
-            now_s,
-            np.uint64(salt),
-            rows.epoch,
-            missing,
-            n_missing,
-            rows.capacity_rows,
-            rows.room_for_removals(rows.most_removals(n_missing)),
-        )
+        grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
+        given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s, np.uint64(salt)
+        room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
+        if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
+            merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room)
+        elif (missing := self._step(gradients, now_s)).size:
+            push.push_missing(*given, rows.epoch, missing, missing.size, *room)
         return int(counters[index.ADMITTED]) - admitted, int(counters[index.REJECTED]) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
@@ -209,22 +191,15 @@ class Table:
 
         Call ps.table.checks.check_gradients() first.
         """
-        rows = self._rows
-        fids = as_fids(gradients.fids)
-        mixed, found = scratch()
-        push.push_found(
-            rows.arrays,
-            rows.layout,
-            rows.policies,
-            fids,
-            for_kernel(gradients.grads).reshape(-1),
-            for_kernel(gradients.counts),
-            self._advance(now_s),
-            rows.epoch,
-            mixed,
-            found,
-            np.empty(fids.size, dtype=np.int64),
-        )
+        self._step(gradients, self._advance(now_s))
+
+    def _step(self, gradients: RowGradients, now_s: int) -> I64:
+        """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
+        rows, fids = self._rows, as_fids(gradients.fids)
+        grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
+        given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
+        missing = np.empty(fids.size, dtype=np.int64)
+        return missing[: push.push_found(*given, rows.epoch, *scratch(), missing)]
 
     def learn_examples(
         self,

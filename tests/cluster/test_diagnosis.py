@@ -57,7 +57,7 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
     ("hour", "skew", "options", "advice"),
     [
         (NOISY, WorkerSkew(3, 86_400), {"max_drift": "7d"}, "lower train.max_drift"),
-        (NOISY, WorkerSkew(3, 86_400), {"shards": 2}, "little signal"),
+        (NOISY, WorkerSkew(3, 86_400), {"grain": "batch"}, "little signal"),
         (BIASED, WorkerSkew(), {}, "times the mean label"),
         (NOISY, WorkerSkew(), {}, "train.grain: batch"),
         (NOISY, WorkerSkew(), {"grain": "batch"}, "little signal"),
@@ -69,9 +69,9 @@ def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
     assert advice in found.cause
 
 
-def test_a_job_on_a_cluster_is_not_told_to_train_in_batches():
+def test_a_job_on_a_cluster_is_also_told_to_train_in_batches():
     found = underperformance(measured(*[NOISY] * 6), WorkerSkew(), plan(), in_one_process=False)
-    assert "little signal" in found.cause
+    assert "train.grain: batch" in found.cause
 
 
 def test_high_staleness_is_named_and_the_status_page_warns():

@@ -56,7 +56,7 @@ def outages(rows=12_000):
 
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"shards": 2}, {"calibration": {}, "negatives": {"keep": 0.5}}],
+    [{}, {"shards": 2, "grain": "batch"}, {"calibration": {}, "negatives": {"keep": 0.5}}],
     ids=["per example", "per batch", "calibrated and sampled"],
 )
 def test_served_predictions_learn_a_threshold_of_a_statistic(settings):

@@ -29,7 +29,7 @@ def sizes_of(plan, shards=1):
 def test_batches_of_ids_grow_to_four_times_their_size(model):
     plan = plan_of(model={"kind": model})
     assert sizes_of(plan) == [1_024, 1_024, 2_048, 4_096, 4_096]
-    assert sizes_of(plan, shards=2) == [1_024] * 5
+    assert sizes_of(plan, shards=2) == sizes_of(plan)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_batches_of_ids_grow_to_four_times_their_size(model):
     [
         {"train": {"batch_size": 1_024}},
         {"train": {"grain": "batch"}},
-        {"train": {"shards": 2}},
+        {"train": {"shards": 2}, "tables": {"default": {"optimizer": {"kind": "ftrl"}}}},
         {"train": {"workers": 2}},
         {"train": {"replay": 0.1}},
         {"train": SLATES},

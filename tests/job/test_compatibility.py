@@ -118,6 +118,8 @@ explode.first_place: {explode: {columns: [item], first_place: 1}}
 Kalman: {tables: {default: {optimizer: {kind: kalman}}}}
 optimizer other than Kalman: &sgd {tables: {default: {optimizer: {kind: sgd}}}}
 optimizer without confidence: *sgd
+cluster without Kalman: *sgd
+shards without Kalman: {<<: *sgd, train: {shards: 2}}
 random initializer: {tables: {default: {initializer: {kind: normal, scale: 0.1}}}}
 quantization: {tables: {default: {served_as: int8}}}
 second table: &tables {features: {user: {table: own}}, tables: {own: {}}}
@@ -228,6 +230,9 @@ def cases(*tables):
                 if terms not in UNTESTED:
                     marks = [pytest.mark.system] if ENTRY_POINTS.keys() & terms else []
                     yield pytest.param(terms, text, id=" + ".join(terms), marks=marks)
+
+
+ENTRY_POINTS["cluster without Kalman"] = ENTRY_POINTS["--cluster"]
 
 
 def run(terms):

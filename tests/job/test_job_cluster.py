@@ -106,7 +106,10 @@ def test_in_one_process_the_section_changes_nothing() -> None:
             {"store": {"url": "memory://x"}},
             "store.url: found memory://x, which is in the memory of one",
         ),
-        ({"train": {"grain": "example"}}, "train.grain: found example; .* without --cluster"),
+        (
+            {"train": {"grain": "example"}, "tables": {"default": {"optimizer": {"kind": "ftrl"}}}},
+            "train.grain: found example; .* without --cluster",
+        ),
         (
             {"cluster": {"start_timeout": 0}},
             "cluster.start_timeout: the timeout must be above 0",
@@ -161,4 +164,6 @@ def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
 
 def test_validate_reports_why_a_job_cannot_run_on_a_cluster() -> None:
     assert "it needs a store" in cluster_facts(plan_of())
-    assert "per-example updates" in cluster_facts(plan_of(train={"grain": "example"}))
+    assert "per-example updates" in cluster_facts(
+        plan_of(train={"grain": "example"}, tables={"default": {"optimizer": {"kind": "ftrl"}}})
+    )

@@ -113,7 +113,10 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
         ["tables.default.optimizer: per-example", "leave the optimizer out"],
     ),
     (
-        {"train": {"grain": "example", "shards": 2}},
+        {
+            "train": {"grain": "example", "shards": 2},
+            "tables": {"default": {"optimizer": {"kind": "ftrl"}}},
+        },
         ["train.shards: found 2", "set shards: 1, or grain: batch"],
     ),
     (

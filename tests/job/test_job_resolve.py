@@ -146,7 +146,7 @@ def test_defaults_depend_on_the_model() -> None:
     assert plan_of(train=unsaid).train.batch_size == 1_024
     deep = plan_of(model={"kind": "deepfm", "dim": 8}, train=unsaid)
     assert deep.shards[0].tables[0].optimizer == Kalman(fields=2)
-    assert (deep.train.grain, deep.train.batch_size) == ("auto", 64)
+    assert (deep.train.grain, deep.train.batch_size) == ("example", 64)
     cross = plan_of(model={"kind": "dcn", "dim": 8}, train=unsaid)
     assert isinstance(cross.shards[0].tables[0].optimizer, AdaGrad)
     assert (cross.train.grain, cross.train.batch_size) == ("batch", 64)

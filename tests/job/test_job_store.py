@@ -271,8 +271,13 @@ def test_a_wrong_number_of_shards_is_rejected() -> None:
         plan.shard_specs(0)
     with pytest.raises(SpecError):
         spread(plan.shards, 2_000)
-    by_example = plan_of(train={"grain": "example", "standbys": 1})
-    with pytest.raises(JobFileError, match="shards: per-example updates need a single shard"):
+    by_example = plan_of(
+        train={"grain": "example", "standbys": 1},
+        tables={"default": {"optimizer": {"kind": "ftrl"}}},
+    )
+    with pytest.raises(
+        JobFileError, match="shards: without kalman, per-example updates need a single shard"
+    ):
         by_example.shard_specs(2)
 
 

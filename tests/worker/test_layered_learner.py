@@ -11,6 +11,7 @@ from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
+from trilith.model.flatten import flatten
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
@@ -19,8 +20,7 @@ from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import ExampleLearner, LayeredLearner, example_learner
-from trilith.worker.learners import Ready
+from trilith.worker.example_learners import ExampleLearner, example_learner
 from trilith.worker.stages import Stages
 
 OPTIONS: dict[str, dict[str, object]] = {"fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
@@ -43,9 +43,9 @@ def learner_of(kind: str, seed: int = 3) -> tuple[ExampleLearner, Shard]:
     return example_learner(model, FEATURES.layout, RoutingClient([shard]), 0, stages), shard
 
 
-def test_a_model_with_layers_is_told_from_one_without() -> None:
-    assert type(learner_of("deepfm")[0]) is LayeredLearner
-    assert type(learner_of("fm")[0]) is ExampleLearner
+def test_only_a_model_with_layers_needs_lookups() -> None:
+    assert learner_of("deepfm")[0].needs_lookups
+    assert not learner_of("fm")[0].needs_lookups
 
 
 def test_the_first_batch_is_predicted_as_the_machine_alone_would() -> None:
@@ -105,12 +105,11 @@ def test_what_is_not_finite_drops_the_batch_whole(value: float) -> None:
         np.testing.assert_array_equal(weights, dense[name], err_msg=name)
 
 
-def test_layers_need_a_machine_that_is_filtered() -> None:
-    """What layers teach vectors goes into rows that have some."""
+def test_layers_need_the_kalman_optimizer() -> None:
     learner, _ = learner_of("deepfm")
     table = TableSpec(TABLE, 1, AdaGrad())
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (2,), AdaGrad()),)))
-    examples = learner._flat(Ready(FIRST, {}))
+    examples = learner.examples_of(FIRST.batch, flatten(FIRST.batch, FEATURES.layout.fields))
     nothing = RowGradients(
         np.empty(0, np.uint64), np.empty((0, 1), np.float32), np.empty(0, np.uint32)
     )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from tests.worker.elsewhere import Shards
 from tests.worker.learning import (
     FEATURES,
     TABLE,
@@ -22,21 +21,17 @@ from tests.worker.learning import (
     records,
     unusable,
 )
-from trilith.base.clock import ManualClock
 from trilith.base.errors import StaleGenerationError, TableFullError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Batch, FidColumn, Gradients, Inputs
 from trilith.model.features import Categorical, FeatureLayout, FeatureSpec, FidField
 from trilith.model.loss import sigmoid
 from trilith.model.models.counting import Counting
-from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.worker.example_learners import ExampleLearner
-from trilith.worker.stages import Stages
 from trilith.worker.stream.preparation import Prepared
 
 if TYPE_CHECKING:
@@ -224,19 +219,6 @@ def test_learning_by_example_asks_for_one_table() -> None:
     shard = Shard(ShardSpec("m", (), (DenseSpec("linear", (1,), Sgd(1.0)),)))
     with pytest.raises(WorkerError, match="grain: batch"):
         example_learner(shard, layout=spec.layout)
-
-
-def test_learning_by_example_asks_for_one_shard_in_this_process() -> None:
-    client = RoutingClient([make_shard(), make_shard()])
-    with pytest.raises(WorkerError, match="one shard, not 2"):
-        ExampleLearner(FEATURES.layout, client, 0, Stages(ManualClock()))
-    elsewhere = Shards([make_shard().spec], np.random.default_rng(1))
-    [leader] = elsewhere.routing_table.leaders
-    assert leader is not None
-    client = RoutingClient([elsewhere.connect(leader, 1)])
-    with pytest.raises(WorkerError, match="in the worker's process"):
-        ExampleLearner(FEATURES.layout, client, 0, Stages(ManualClock()))
-    elsewhere.close()
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,9 @@ class WarmStart:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""
         plan = self._plan
         self._client = RoutingClient([Shard(spec) for spec in plan.shards])
-        settings = WorkerSettings(plan.train.metrics, grain=plan.train.grain or "batch")
+        settings = WorkerSettings(
+            plan.train.metrics, grain=plan.train.grain or "batch", shards=plan.shards
+        )
         layout = plan.examples.features.layout
         self._learners = LearnerFactory(plan.make_model(), layout, settings, Stages(self._clock))
         self._learner = self._learners.make_learner(self._client)

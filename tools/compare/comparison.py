@@ -158,4 +158,4 @@ def _stream_of(plan: Plan) -> tuple[object, ...]:
 def _looks_up(plan: Plan) -> bool:
     """Return whether a job looks up embeddings once per batch, not per example. This only affects speed."""
     per_example = trains_per_example(plan.train.grain, len(plan.shards), is_local=True)
-    return not per_example or Pipeline.of(plan.make_model()).is_layered
+    return not per_example or len(plan.shards) > 1 or Pipeline.of(plan.make_model()).is_layered

@@ -173,9 +173,9 @@ def _checked(
         raise SpecError(f"the number of shards must be from 1 to {MAX_SHARDS:,}, not {shards}")
     if shards == job.shards:
         raise SpecError(f"the job has {shards} shard(s) already")
-    if job.plan.train.grain == "example":
+    if job.plan.needs_local_shard:
         raise SpecError(
-            "cannot reshard a job that trains example by example, which needs a single shard; set "
+            "cannot reshard a job that trains example by example without the kalman optimizer; set "
             "train.grain: batch first"
         )
     if not job.publishing.is_on:

@@ -1,18 +1,18 @@
-"""A kernel that makes sure that IDs have embeddings, without training them."""
+"""Kernels that create or update embeddings without an optimizer step."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import U64, Int
+from trilith.base.arrays import F32, U32, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import ADMITTED, LIVE
-from trilith.ps.kernels.intrinsics import load
+from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.policy import SlotPolicies
-from trilith.ps.kernels.push import create_row
+from trilith.ps.kernels.push import admitted_row, create_row
 from trilith.ps.kernels.rows import see
 
 
@@ -41,3 +41,35 @@ def keep_rows(
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mixed, now_s)
         see(t, layout, row, now_s, epoch)
+
+
+@kernel
+def merge_rows(
+    t: TableArrays,
+    layout: RowLayout,
+    policies: SlotPolicies,
+    fids: U64,
+    offsets: F32,
+    counts: U32,
+    now_s: Int,
+    salt: np.uint64,
+    epoch: np.uint32,
+    retentions: F32,
+    capacity_rows: Int,
+    removed: U64,
+) -> None:
+    """Set each admitted row's weights and optimizer state to offset + retention * current (ADR 0119)."""
+    width = layout.width + layout.state_width
+    for i in range(fids.shape[0]):
+        fid, count = load(fids, i), np.int64(load(counts, i))
+        row = living_row(t, layout, policies, fid, mix64(fid), removed)
+        if row < 0:
+            row = admitted_row(
+                t, layout, policies, fid, mix64(fid), count, now_s, salt, capacity_rows, removed
+            )
+        if row >= 0:
+            see(t, layout, row, now_s, epoch)
+            at = row * layout.stride + layout.weights_at
+            for j in range(width):
+                kept = load(retentions, i) * load(t.words, at + j)
+                store(t.words, at + j, load(offsets, i * width + j) + kept)

@@ -12,7 +12,6 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
-from trilith.ps.messages import Pulled, Push
 from trilith.ps.net.data import LEADERS_CALLS
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block
-    from trilith.ps.messages import PushReceipt
+    from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions
@@ -59,7 +58,7 @@ class ConcurrentShard:
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
         with self._lock:
-            return Pulled(self.shard.pull(fids), self.shard.pull_dense() if dense else {})
+            return self.shard.begin_pull(fids, dense=dense).result()
 
     def push(self, push: Push) -> PushReceipt:
         assert self.gate.wait(DEADLINE_S)

@@ -88,7 +88,9 @@ class PlainRecords:
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
             return None
         # The subclass for models with layers needs whole batches.
-        return cls(engine, learner, label) if type(learner) is ExampleLearner else None
+        if type(learner) is not ExampleLearner or learner.needs_lookups:
+            return None
+        return cls(engine, learner, label)
 
     def predict(self, record: Mapping[str, Any]) -> float | None:
         """Return a record's prediction, or None if the record needs the general path."""

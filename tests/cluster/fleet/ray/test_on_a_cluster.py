@@ -210,7 +210,7 @@ def test_one_worker_and_one_shard_end_where_one_process_does(
             model={"kind": "fm", "dim": 4},
             features=features,
             store={"url": store},
-            train=IN_BATCHES,
+            train={"batch_size": 256},
             base={"job": WEEKLY},
         )
 

@@ -1,0 +1,190 @@
+"""Per-example training on several or remote shards, compared with training inside one shard."""
+
+from collections import deque
+from contextlib import closing
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.e2e.jobs import job_text
+from tests.model.pipelines import pipeline_of
+from tests.ps.net.served import ConcurrentShard, remote, serve
+from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
+from trilith.base.clock import ManualClock
+from trilith.base.errors import ShapeError
+from trilith.job import parse_job
+from trilith.job.plan import TrainedModel
+from trilith.job.planner import resolve
+from trilith.model.loss import LOSSES
+from trilith.model.models import build_model
+from trilith.ps.admission import AdmitAfter
+from trilith.ps.buckets import specs_by_shard
+from trilith.ps.client import RoutingClient
+from trilith.ps.dense import DenseSpec
+from trilith.ps.initializers import Initializer
+from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients
+from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
+from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.store.description import describe
+from trilith.ps.stream import Span
+from trilith.ps.table import SlotPolicy, TableSpec
+from trilith.worker.example_learners import example_learner
+from trilith.worker.stages import Stages
+from trilith.worker.step import Compensation
+
+LAYOUT = FEATURES.layout
+OPTIONS = {"logistic": {}, "fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
+STREAM = prepared(*(records(at, at + 40) for at in range(0, 200, 40)), unusable(records(200, 210)))
+
+
+class Setup:
+    def __init__(self, shards, kind="fm", loss="logistic", **table):
+        self.model = pipeline_of(
+            build_model(kind, LAYOUT, OPTIONS[kind]), LAYOUT, None, LOSSES[loss]
+        )
+        dense = [
+            DenseSpec(name, one.shape, one.optimizer or AdaGrad(), one.init_scale)
+            for name, one in self.model.dense_shapes().items()
+        ]
+        dense.append(DenseSpec(GAINS, (4, 2), Sgd()))
+        start = Initializer("normal", 0.05, leading_zeros=1)
+        rows = TableSpec(TABLE, self.model.row_width, Kalman(fields=4), start, **table)
+        self.specs = specs_by_shard(ShardSpec("m", (rows,), tuple(dense), seed=3), shards)
+        self.shards = [Shard(spec) for spec in self.specs]
+        self.client = RoutingClient(self.shards)
+
+    def train(self, stream=STREAM, compensation=None):
+        stages = Stages(ManualClock())
+        learner = example_learner(
+            self.model, LAYOUT, self.client, 0, stages, compensation, self.specs
+        )
+        return [learn(learner, one) for one in stream]
+
+    def predictions(self, *arguments):
+        return np.concatenate([one.probabilities for one in self.train(*arguments)])
+
+    def parameters(self):
+        found = {}
+        for shard in self.shards:
+            rows = shard.table(TABLE).export()
+            values = np.column_stack([rows.weights, rows.state, rows.last_seen_s])
+            found |= zip(rows.fids.tolist(), values.tolist(), strict=True)
+            for name, one in shard.export(0).dense.items():
+                found[name] = one.weights.tobytes(), one.state.tobytes()
+        return found
+
+
+def labelled(one, labels):
+    return replace(one, batch=replace(one.batch, labels=labels.astype(np.float32)))
+
+
+@pytest.mark.parametrize("shards", [2, 4])
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"kind": kind} for kind in OPTIONS),
+        {"loss": "squared"},
+        {"loss": "poisson"},
+        {"kind": "deepfm", "slots": (SlotPolicy(1, ttl_s=30), SlotPolicy(2, ttl_s=50))},
+        {"slots": (SlotPolicy(2, learning_rate=0.1),)},
+    ],
+)
+def test_several_shards_train_the_model_of_one_shard(shards, options):
+    one, several = Setup(1, **options), Setup(shards, **options)
+    np.testing.assert_array_equal(several.predictions(), one.predictions())
+    assert several.parameters() == one.parameters()
+
+
+def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():
+    stream = [labelled(one, one.batch.labels * 1e10) for one in STREAM]
+    one, two = (Setup(shards, loss="squared").predictions(stream) for shards in (1, 2))
+    np.testing.assert_array_equal(two, one)
+
+
+@pytest.mark.system
+def test_a_remote_shard_trains_the_model_of_a_local_shard():
+    near, far = Setup(1, "deepfm"), Setup(1, "deepfm")
+    with (
+        serve(ConcurrentShard(far.shards[0], 1)) as server,
+        closing(remote(server, 0, 1)) as handle,
+    ):
+        far.client = RoutingClient([handle])
+        np.testing.assert_array_equal(far.predictions(), near.predictions())
+    assert far.shards[0].digest() == near.shards[0].digest()
+
+
+def test_a_replay_changes_only_the_shard_that_lost_its_updates():
+    setup = Setup(2)
+    setup.train()
+    assert all(one.probabilities is None for one in setup.train())
+    kept, lost, empty = *setup.shards, Shard(setup.specs[1])
+    digest, setup.client = kept.digest(), RoutingClient([kept, empty])
+    setup.train()
+    assert kept.digest() == digest
+    assert len(empty.table(TABLE)) == len(lost.table(TABLE))
+
+
+def test_shards_decide_on_admission_and_eviction():
+    slots = (SlotPolicy(2, admission=AdmitAfter(5)),)
+    one, two, everything = Setup(1, slots=slots), Setup(2, slots=slots), Setup(2)
+    small = Setup(2, capacity_rows=8, on_full="evict")
+    for setup in (one, two, everything, small):
+        setup.train()
+    assert one.parameters().keys() == two.parameters().keys() < everything.parameters().keys()
+    assert [len(shard.table(TABLE)) for shard in small.shards] == [8, 8]
+
+
+def test_a_batch_that_is_not_finite_is_dropped_without_a_trace():
+    stream = [STREAM[0], labelled(STREAM[1], np.full(40, np.inf)), *STREAM[2:]]
+    one, two = Setup(1), Setup(2)
+    assert two.train(stream)[1].dropped == one.train(stream)[1].dropped is not None
+    assert two.parameters() == one.parameters()
+
+
+@pytest.mark.parametrize(("width", "retentions"), [(5, np.zeros(1, np.float32)), (8, None)])
+def test_malformed_rows_are_rejected(width, retentions):
+    fids, counts = np.ones(1, np.uint64), np.ones(1, np.uint32)
+    rows = RowGradients(fids, np.ones((1, width), np.float32), counts, retentions)
+    with pytest.raises(ShapeError):
+        Setup(1).client.push(Push((Span("p", 0, 1),), 0, rows={TABLE + WITH_STATE: rows}))
+
+
+def test_retentions_change_nothing_if_no_other_worker_pushes():
+    shared = Setup(2).predictions(STREAM, Compensation(4))
+    np.testing.assert_allclose(shared, Setup(1).predictions(), atol=1e-5)
+
+
+class LateClient(RoutingClient):
+    """A client whose pushes arrive seven batches late, as with eight workers."""
+
+    def __init__(self, shards):
+        super().__init__(shards)
+        self.waiting = deque()
+
+    def push(self, push):
+        self.waiting.append(push)
+        if len(self.waiting) == 8:
+            super().push(self.waiting.popleft())
+        return PushReceipt(applied=True)
+
+
+@pytest.mark.parametrize("loss", ["logistic", "squared", "poisson", "weighted_logistic"])
+def test_eight_workers_do_not_overshoot(loss):
+    [one], rng = prepared(records(0, 256)), np.random.default_rng(1)
+    rates = np.where(one.batch.columns["user"].fids % np.uint64(2), 0.8, 0.2)
+    stream = [
+        labelled(replace(one, batch=replace(one.batch, spans=(Span("p", at, at + 1),))), labels)
+        for at, labels in enumerate(rng.random((80, 256)) < rates)
+    ]
+    setup = Setup(2, loss=loss)
+    setup.client = LateClient(setup.shards)
+    errors = setup.predictions(stream, Compensation(4)).reshape(80, -1) - rates
+    assert np.abs(errors[40:]).mean() < 0.1
+
+
+def test_only_a_store_of_an_earlier_release_trains_several_shards_per_batch():
+    plan = resolve(parse_job(job_text(train={"shards": 2})))
+    assert plan.mode.updates.value == "per example"
+    released = TrainedModel(replace(describe(plan.shards), recipe=None))
+    assert plan.fitted(released).mode.updates.value == "per batch"
