@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 STACKING = "stacking"
 # The cost of the regression grows with the square of its terms.
-MOST_STATISTICS = 256
+MOST_LINEAR_TERMS = 384
 # The number of stumps per linear term, and its bounds.
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
 
@@ -44,19 +44,21 @@ class Stacking:
 
     layout: The job's layout. has_layers: Whether the model has hidden layers.
     required: The statistics that the model reads, if they are prescribed.
+    most_linear: The limit of linear terms, or None. Statistics beyond it have only stumps.
     """
 
     layout: FeatureLayout
     statistics: Statistics
     has_layers: bool
     required: frozenset[str] = frozenset()
+    most_linear: int | None = None
 
     def _is_for_model(self, one: Statistic) -> bool:
         if self.required:
             return one.name in self.required
         if one.measure == "mean":
             return True
-        if self.has_layers and self.statistics.depend_on_slate:
+        if self.has_layers and any(each.context == "rank" for each in self.statistics.inputs):
             return True
         longest = self.statistics.windows_s[-1]
         chosen = (one.measure, one.window_s) == ("rate", longest)
@@ -77,7 +79,10 @@ class Stacking:
     def linear(self) -> list[str]:
         """The inputs whose linear weights the regression learns instead of the model."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
-        return [one.name for one in self.statistics.inputs if one.measure not in ("mean", "age")]
+        found = [one for one in self.statistics.inputs if one.measure not in ("mean", "age")]
+        # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
+        found.sort(key=lambda one: (one.measure == "count", -one.window_s))
+        return [one.name for one in found[: self.most_linear]]
 
 
 class StatisticsFilter(InputStage):

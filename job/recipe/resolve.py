@@ -33,9 +33,7 @@ def resolve_recipe(
     groups = slates.value or slates_of(given.job).value
     features = replace(features, slate_columns=groups.keys if groups else ())
     features, statistics = with_statistics(given, features, label, slates.value)
-    stacking = Decision(False)
-    if statistics.value is not None:
-        stacking = decide_stacking(given, slates.value, statistics.value.count)
+    stacking = decide_stacking(given) if statistics.value else Decision(False)
     initial_bias = Defaults(given.job).initial_bias(given.stored)
     return ModelRecipe(given.version, slates, statistics, stacking, initial_bias), features
 

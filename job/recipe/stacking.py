@@ -6,14 +6,15 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import Decision
 from trilith.job.recipe.defaults import Defaults
-from trilith.model.stacking import MOST_STATISTICS
 
 if TYPE_CHECKING:
-    from trilith.job.model_recipe import RecipeInputs, Slates
+    from trilith.job.model_recipe import RecipeInputs
+
+_KEY = "statistics.stacking"
 
 
-def decide_stacking(given: RecipeInputs, slates: Slates | None, statistics: int) -> Decision[bool]:
-    """Return whether a job with this many statistics has a stacked regression."""
+def decide_stacking(given: RecipeInputs) -> Decision[bool]:
+    """Return whether a job with statistics has a stacked regression."""
     settings, loss = given.job.settings, Defaults(given.job).loss
     if settings.model.adds_evidence or not settings.model.predicts:
         return Decision(False, f"a {settings.model.kind} model does not support it", "model.kind")
@@ -21,11 +22,10 @@ def decide_stacking(given: RecipeInputs, slates: Slates | None, statistics: int)
         # A positive follows its own fake negative, so the time since the last view reveals the label.
         reason = "it needs the logistic loss" if loss.of_numbers else "it overfits fake negatives"
         return Decision(False, reason, "labels" if loss.heads else "label.loss")
+    wanted = getattr(settings.statistics, "stacking", None)
+    if wanted is not None and not given.is_loaded:
+        return Decision(wanted, "the job sets it", _KEY)
     if given.stored is not None and given.stored.statistics.value is not None:
         return given.stored.stacking
-    if slates is not None:
-        return Decision(False, "the job has slates")
-    if statistics > MOST_STATISTICS:
-        return Decision(False, f"there are over {MOST_STATISTICS} statistics", "statistics.of")
     corrected = ", ".join(loss.logistic_labels) or "the model"
-    return Decision(True, f"a regression on the statistics corrects {corrected}", "statistics")
+    return Decision(True, f"a regression on the statistics corrects {corrected}", _KEY)

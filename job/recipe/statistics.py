@@ -17,7 +17,6 @@ from trilith.model.features.statistics import (
     Statistics,
     StatisticsSection,
 )
-from trilith.model.stacking import MOST_STATISTICS
 from trilith.ps.kernels.counters import TICK_S
 
 if TYPE_CHECKING:
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.labels import LabelSpec
 
 _PATH = ("statistics",)
+_LEGACY_LIMIT = 256
 _IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
 
@@ -115,9 +115,9 @@ def _why_reduced(given: RecipeInputs, full: int) -> str | None:
         return None if is_full else "the base model has no more"
     if not given.job.settings.model.has_layers:
         return "more would slow this model down"
-    if full > MOST_STATISTICS:
-        return f"the full set exceeds {MOST_STATISTICS}"
-    return None if decide_stacking(given, None, full).value else "more add noise without stacking"
+    if given.version == LEGACY_VERSION and full > _LEGACY_LIMIT:
+        return f"the store was created with a limit of {_LEGACY_LIMIT}"
+    return None if decide_stacking(given).value else "more add noise without stacking"
 
 
 def _means(

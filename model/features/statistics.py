@@ -101,6 +101,12 @@ class StatisticsSection:
         max_length=8,
         default=(),
     )
+    stacking: bool | None = key(
+        "Whether a regression on the statistics corrects the model. If null, a new model has the "
+        "regression, and a store keeps its choice.",
+        False,
+        default=None,
+    )
 
 
 class _Seen(NamedTuple):
