@@ -49,6 +49,8 @@ class ImpressionSettings:
     # Whether the job sets serve.random_share, and whether the model ignores the `position` of requests.
     has_random_share: bool = False
     ignores_position: bool = False
+    # Whether the job omits the key `slates`, so that requests may contradict its recipe.
+    infers_slates: bool = False
 
 
 @section

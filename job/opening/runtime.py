@@ -147,6 +147,7 @@ def _impressions(job: LoadedJob) -> ImpressionSettings | None:
     section = replace(
         section,
         has_random_share=job.settings.serve.random_share is not None,
+        infers_slates=job.settings.slates is None,
         ignores_position=bool(logged_position(job)),
     )
     join = job.settings.join

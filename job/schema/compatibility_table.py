@@ -262,6 +262,9 @@ IGNORED = {
     "no slates and no retrieval": {"train.metrics.ndcg_at": "the job ranks no slates"},
     "no train.metrics.group_by": {"train.metrics.group_capacity": "it needs group_by"},
     "no statistics, statistics.of": {"slates.items": "only automatic statistics use it"},
+    "regression, fake negatives, only non-logistic labels, bandit": {
+        "statistics.stacking": "stacking needs the logistic loss, and no bandit",
+    },
     "no downsampling": {"negatives.correction": "all negatives are kept"},
     "no stored attribute": {"features.*.max_values": "it needs attribute_of"},
     "no features.*.admission.after": {

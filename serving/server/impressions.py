@@ -21,6 +21,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.arrow import take
 from trilith.model.packed import members_of
+from trilith.model.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, columns_of
 from trilith.serving.predict.query import Query
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.serving.server.metrics import ServingMetrics
 
 logger = logging.getLogger(__name__)
+_CHECKED_REQUESTS = 200
 
 # The non-feature columns of an impression. A feature named like POSITION takes precedence, unless the
 # server chose the slate and the feature has `in_requests`.
@@ -109,6 +111,7 @@ class ImpressionLog:
         self._attention = Stopwatch(clock or SystemClock())
         self._counting = threading.Lock()
         self._bytes = 0
+        self._first_sizes: list[int] = []
         self._there = threading.Event()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="impressions", daemon=True)
@@ -227,6 +230,7 @@ class ImpressionLog:
 
     def _write_all(self, responded: Sequence[_Responded]) -> None:
         try:
+            self._check_slates(responded)
             for records in impressions(responded, self._settings):
                 self._write(records)
         except Exception:
@@ -235,6 +239,21 @@ class ImpressionLog:
                 "cannot build the impressions of %d requests; dropping them", len(responded)
             )
             self._metrics.impressions_dropped.inc(sum(one.query.size for one in responded))
+
+    def _check_slates(self, responded: Sequence[_Responded]) -> None:
+        """Warn once if the sizes of the first requests contradict the model's statistics."""
+        known, sizes = responded and responded[0].prediction.known, self._first_sizes
+        statistics = known.spec.statistics if known and self._settings.infers_slates else None
+        if statistics is None or len(sizes) >= _CHECKED_REQUESTS:
+            return
+        sizes += [one.query.size for one in responded]
+        has_slates = np.mean(sizes) >= LEAST_MEAN_SIZE
+        if len(sizes) >= _CHECKED_REQUESTS and has_slates != statistics.depend_on_slate:
+            logger.warning(
+                "requests have several candidates, but the statistics do not compare them; set slates.items"
+                if has_slates
+                else "most requests have one candidate, but the statistics are for slates; set slates: off"
+            )
 
     def _write(self, records: pa.RecordBatch) -> None:
         try:

@@ -1,4 +1,4 @@
-"""A job with statistics and without slates trains, serves and resumes a stacked regression."""
+"""A job with statistics trains, serves and resumes a stacked regression."""
 
 import numpy as np
 import pyarrow as pa
@@ -33,12 +33,23 @@ def test_auto_gives_every_statistic_only_to_a_stacked_model_with_layers():
     assert shape_of(plan_of()) == (15, True)
     assert shape_of(plan_of(model={"kind": "fm"})) == (3, True)
     assert shape_of(plan_of(label={"column": "click", "loss": "squared"})) == (3, False)
-    assert not shape_of(plan_of(train={"metrics": {"impression": "user_id"}}))[1]
+    assert shape_of(plan_of(statistics={"stacking": False})) == (3, False)
+    assert shape_of(plan_of(slates={"column": "user_id"}))[1]
+
+
+@pytest.mark.parametrize(("count", "terms"), [(18, 18 * 14), (40, 384)])
+def test_many_features_keep_their_statistics_and_bound_the_linear_terms(count, terms):
+    features = [{"name": f"f{n}", "kind": "categorical", "column": "item_id"} for n in range(count)]
+    plan = plan_of(features=features)
+    assert shape_of(plan) == (15, True)
+    assert len(plan.make_model().dense_shapes()[STACKING].optimizer.linear) == terms
 
 
 def test_a_store_keeps_the_model_that_it_was_created_with():
     unstacked = describe(plan_of(label={"column": "click", "loss": "squared"}).shards)
     assert shape_of(plan_of().fitted(TrainedModel(unstacked))) == (3, False)
+    adopted = plan_of(statistics={"stacking": True}).fitted(TrainedModel(unstacked))
+    assert shape_of(adopted) == (15, True)
     without = describe(plan_of(statistics=None).shards)
     assert shape_of(plan_of().fitted(TrainedModel(without))) == (15, True)
 

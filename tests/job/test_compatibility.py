@@ -74,6 +74,7 @@ stages.until: "2030-01-01"
 slates.column: user
 slates.items: [item]
 statistics: {}
+statistics.stacking: true
 statistics.of: [item]
 statistics.mean: [z]
 tables.*.initializer: {kind: zeros}

@@ -15,7 +15,7 @@ from trilith.worker.metrics.freshness import FreshnessMetrics
 from trilith.worker.metrics.groups import GroupedSums, encode
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
-from trilith.worker.metrics.ranking import NO_WINDOW, RankingMetrics, impression_keys
+from trilith.worker.metrics.ranking import NO_IMPRESSION, NO_WINDOW, RankingMetrics, impression_keys
 from trilith.worker.metrics.repeats import Repeats
 from trilith.worker.metrics.retrieval import RetrievalMetrics
 from trilith.worker.metrics.running_rate import RunningRate
@@ -170,6 +170,10 @@ class ProgressiveMetrics:
             plain = None
             if self._popularity is not None and shown is not None:
                 plain = self._popularity.update(shown[good], keys, positive, event_ts_us, units).T
+            if column is None and self.spec.loop is not None:
+                # A history without request IDs would count as perfectly ranked slates of one.
+                _, slate, sizes = np.unique(keys, return_inverse=True, return_counts=True)
+                keys[sizes[slate] == 1] = NO_IMPRESSION
             self._ranking.update(
                 keys, probabilities[good], positive, self._open_windows(event_ts_us), plain
             )

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 # The window number of a late example, and of all examples if there are no windows.
 NO_WINDOW = int(np.iinfo(np.int64).min)
-_NO_IMPRESSION = np.uint64(np.iinfo(np.uint64).max)
+NO_IMPRESSION = np.uint64(np.iinfo(np.uint64).max)
 # Four counts: impressions, those with a click, those with both classes, and the examples of the latter. Then
 # three sums in units of 1 / SUM_UNIT, which are order-independent: AUC × examples, NDCG and reciprocal rank.
 _SUMS = 7
@@ -126,7 +126,7 @@ def impression_keys(names: Sequence[str], codes: I64) -> U64:
     hashes = [xxh3_64_intdigest(name.encode("utf-8", "surrogatepass")) for name in names]
     keys = np.array(hashes, np.uint64)
     if names and names[-1] == NONE:
-        keys[-1] = _NO_IMPRESSION
+        keys[-1] = NO_IMPRESSION
     return keys[codes]
 
 
@@ -164,7 +164,7 @@ class RankingMetrics:
         places = np.arange(self._seen, self._seen + len(keys))
         self._seen += len(keys)
         self._all = None
-        new = _Examples(keys, places, scores, clicked, windows, others).of(keys != _NO_IMPRESSION)
+        new = _Examples(keys, places, scores, clicked, windows, others).of(keys != NO_IMPRESSION)
         self._pending = self._pending.followed_by(new)
         if len(self._pending.keys) > 2 * self._reach:
             examples, numbers, begins = self._impressions()
