@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from trilith.model.graph import GraphInputs, Value
 
 STACKING = "stacking"
-# The cost of the regression grows with the square of its terms.
-MOST_LINEAR_TERMS = 384
+# The cost of the regression grows with the square of its terms. Further statistics have only stumps.
+_MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
 
@@ -44,21 +44,26 @@ class Stacking:
 
     layout: The job's layout. has_layers: Whether the model has hidden layers.
     required: The statistics that the model reads, if they are prescribed.
-    most_linear: The limit of linear terms, or None. Statistics beyond it have only stumps.
+    is_legacy: Whether the store predates the limit on linear terms, and stacking with slates.
     """
 
     layout: FeatureLayout
     statistics: Statistics
     has_layers: bool
     required: frozenset[str] = frozenset()
-    most_linear: int | None = None
+    is_legacy: bool = False
+
+    @cached_property
+    def keeps_model_whole(self) -> bool:
+        """Whether the model still learns weights for all statistics, which ranks the first slates better."""
+        return not self.is_legacy and any(one.context == "rank" for one in self.statistics.inputs)
 
     def _is_for_model(self, one: Statistic) -> bool:
         if self.required:
             return one.name in self.required
-        if one.measure == "mean":
+        if one.measure == "mean" or self.keeps_model_whole:
             return True
-        if self.has_layers and any(each.context == "rank" for each in self.statistics.inputs):
+        if self.has_layers and self.is_legacy and self.statistics.depend_on_slate:
             return True
         longest = self.statistics.windows_s[-1]
         chosen = (one.measure, one.window_s) == ("rate", longest)
@@ -77,12 +82,12 @@ class Stacking:
 
     @cached_property
     def linear(self) -> list[str]:
-        """The inputs whose linear weights the regression learns instead of the model."""
+        """The inputs whose linear weights the regression learns."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
         found = [one for one in self.statistics.inputs if one.measure not in ("mean", "age")]
         # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
         found.sort(key=lambda one: (one.measure == "count", -one.window_s))
-        return [one.name for one in found[: self.most_linear]]
+        return [one.name for one in found[: None if self.is_legacy else _MOST_LINEAR]]
 
 
 class StatisticsFilter(InputStage):
@@ -93,7 +98,8 @@ class StatisticsFilter(InputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         stacking: Stacking = spec.options[STACKING]
-        self.layout, self.unweighted = stacking.inner_layout, stacking.linear
+        self.layout = stacking.inner_layout
+        self.unweighted = [] if stacking.keeps_model_whole else stacking.linear
         self._kept = np.flatnonzero(np.isin(spec.layout.numbers, self.layout.numbers))
 
     def apply(self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None) -> F32:  # noqa: ARG002

@@ -18,7 +18,7 @@ from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
-from trilith.model.stacking import MOST_LINEAR_TERMS, STACKING, Stacking
+from trilith.model.stacking import STACKING, Stacking
 from trilith.model.stage import PipelineSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
@@ -98,8 +98,8 @@ class Defaults:
         options = {name: one for name, one in stages.items() if one is not None}
         if statistics and self.recipe.stacking.value:
             required = self._module_inputs(statistics) if self._model.loads else frozenset()
-            most = MOST_LINEAR_TERMS if self.recipe.version > LEGACY_VERSION else None
-            options[STACKING] = Stacking(layout, statistics, self._model.has_layers, required, most)
+            legacy = self.recipe.version == LEGACY_VERSION
+            options[STACKING] = Stacking(layout, statistics, self._model.has_layers, required, legacy)
         spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
         return partial(Pipeline, make_core, spec)
 
