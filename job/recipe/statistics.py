@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
+from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.slate_roles import roles_of
 from trilith.job.recipe.stacking import decide_stacking
@@ -109,14 +110,17 @@ def _check_names(
 
 def _why_reduced(given: RecipeInputs, full: int) -> str | None:
     """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
+    is_new, model = given.version > LEGACY_VERSION, given.job.settings.model
     if (base := given.base) is not None:
         of_base = base.statistics.value
-        is_full = base.stacking.value and of_base is not None and not of_base.is_reduced
+        is_full = (is_new or base.stacking.value) and of_base and not of_base.is_reduced
         return None if is_full else "the base model has no more"
-    if not given.job.settings.model.has_layers:
+    if not model.has_layers:
         return "more would slow this model down"
-    if given.version == LEGACY_VERSION and full > _LEGACY_LIMIT:
+    if not is_new and full > _LEGACY_LIMIT:
         return f"the store was created with a limit of {_LEGACY_LIMIT}"
+    if is_new and Defaults(given.job).loss.of_numbers and not model.loads:
+        return None
     return None if decide_stacking(given).value else "more add noise without stacking"
 
 

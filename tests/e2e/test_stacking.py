@@ -29,10 +29,10 @@ def shape_of(plan):
     return layout.counted / len(layout.fields), STACKING in describe(plan.shards).dense
 
 
-def test_auto_gives_every_statistic_only_to_a_stacked_model_with_layers():
+def test_auto_gives_every_statistic_to_layers_with_stacking_or_a_numeric_label():
     assert shape_of(plan_of()) == (15, True)
     assert shape_of(plan_of(model={"kind": "fm"})) == (3, True)
-    assert shape_of(plan_of(label={"column": "click", "loss": "squared"})) == (3, False)
+    assert shape_of(plan_of(label={"column": "click", "loss": "squared"})) == (15, False)
     assert shape_of(plan_of(statistics={"stacking": False})) == (3, False)
     assert shape_of(plan_of(slates={"column": "user_id"}))[1]
 
@@ -46,7 +46,7 @@ def test_many_features_keep_their_statistics_and_bound_the_linear_terms(count, t
 
 
 def test_a_store_keeps_the_model_that_it_was_created_with():
-    unstacked = describe(plan_of(label={"column": "click", "loss": "squared"}).shards)
+    unstacked = describe(plan_of(statistics={"stacking": False}).shards)
     assert shape_of(plan_of().fitted(TrainedModel(unstacked))) == (3, False)
     adopted = plan_of(statistics={"stacking": True}).fitted(TrainedModel(unstacked))
     assert shape_of(adopted) == (15, True)
