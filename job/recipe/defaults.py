@@ -99,7 +99,9 @@ class Defaults:
         if statistics and self.recipe.stacking.value:
             required = self._module_inputs(statistics) if self._model.loads else frozenset()
             legacy = self.recipe.version == LEGACY_VERSION
-            options[STACKING] = Stacking(layout, statistics, self._model.has_layers, required, legacy)
+            options[STACKING] = Stacking(
+                layout, statistics, self._model.has_layers, required, legacy
+            )
         spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
         return partial(Pipeline, make_core, spec)
 
