@@ -7,15 +7,13 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, Self, cast
 
-import pyarrow as pa
-
 from trilith.base.system import has_writer
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.files import READ_ERRORS
+from trilith.ingest.sources.fingerprint import decompressing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from io import IOBase
 
     from trilith.ingest.sources.files import DataFile
 
@@ -154,7 +152,7 @@ class TextContent:
         self._follows = file.bookmarks is not None and file.codec is None
         self._is_wide = False
         self._raw = WatchedFile(file, appends=True)
-        self._stream = self._opened()
+        self._stream = decompressing(cast("BinaryIO", self._raw), self._codec)
 
     def __enter__(self) -> Self:
         return self
@@ -236,18 +234,12 @@ class TextContent:
         found = bytearray()
         with suppress(*READ_ERRORS):
             self._raw.seek(0)
-            stream = self._opened()
+            stream = decompressing(cast("BinaryIO", self._raw), self._codec)
             while skip > 0:
                 skip -= len(stream.read(min(skip, BLOCK_BYTES)))
             while len(found) < BLOCK_BYTES and (byte := stream.read(1)):
                 found += byte
         return bytes(found)
-
-    def _opened(self) -> BinaryIO | pa.NativeFile:
-        raw = cast("IOBase", self._raw)
-        if self._codec is None:
-            return cast("BinaryIO", raw)
-        return pa.CompressedInputStream(pa.PythonFile(raw, mode="r"), self._codec)
 
 
 def extends_ascii(encoding: str) -> bool:

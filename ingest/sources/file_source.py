@@ -20,6 +20,7 @@ from trilith.ingest.sources.parts import (
     parts_sorted,
 )
 from trilith.ingest.sources.recognition import KnownPartitions, name_partitions
+from trilith.ingest.stream.events import count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -35,8 +36,6 @@ logger = logging.getLogger(__name__)
 _MOST_EMPTY_BYTES = 4_096
 # How often to rescan files that are being renamed or deleted concurrently.
 _MOST_LOOKS = 50
-# More records than any file has.
-_BEYOND = 1 << 60
 _DIGITS = re.compile(r"(\d+)")
 _Response = TypeVar("_Response")
 
@@ -105,11 +104,9 @@ class FileSource:
 
     def records(self, partition: str) -> int:
         """Count a partition's records. This reads the whole file unless its format stores the length."""
-        try:
-            next(self._following(partition, 0, lambda file: self.reader.read(file, _BEYOND)), None)
-        except CutShortError as error:
-            return error.records
-        return _BEYOND
+        return count_records(
+            lambda at: self._following(partition, 0, lambda file: self.reader.read(file, at))
+        )
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         def preview(file: DataFile) -> Iterator[EventChunk]:

@@ -155,7 +155,7 @@ def _head_in(raw: BinaryIO, codec: Codec | None) -> bytes:
 def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
     """Yield blocks of HEAD_BYTES up to the end or an error. A compressed file is closed afterwards."""
     done = 0
-    stream = _decompressed(raw, codec)
+    stream = decompressing(raw, codec)
     try:
         while block := _read(stream, HEAD_BYTES):
             done += len(block)
@@ -165,7 +165,7 @@ def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
             return
         # A file that is still being compressed ends abruptly, so read its last part byte by byte.
         raw.seek(0)
-        again, rest = _decompressed(raw, codec), b""
+        again, rest = decompressing(raw, codec), b""
         with suppress(*READ_ERRORS):
             while done > 0:
                 done -= len(again.read(min(done, HEAD_BYTES)))
@@ -175,7 +175,7 @@ def _blocks(raw: BinaryIO, codec: Codec | None) -> Iterator[bytes]:
             yield rest
 
 
-def _decompressed(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFile:
+def decompressing(raw: BinaryIO, codec: Codec | None) -> BinaryIO | pa.NativeFile:
     if codec is None:
         return raw
     return pa.CompressedInputStream(pa.PythonFile(cast("IOBase", raw), mode="r"), codec)

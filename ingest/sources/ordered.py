@@ -13,7 +13,13 @@ from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.parts import PartReader
 from trilith.ingest.stream.event_times import readable_times
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, reject_rows
+from trilith.ingest.stream.events import (
+    DEFAULT_CHUNK_ROWS,
+    EventChunk,
+    RejectedRecord,
+    count_records,
+    reject_rows,
+)
 from trilith.model.features.rows import InputRows
 from trilith.model.times import ISO, times_of
 from trilith.model.values import shown
@@ -28,8 +34,6 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.reader import Reader
     from trilith.model.event_time import EventTimeSpec
 
-# More records than any file has.
-_BEYOND = 1 << 60
 _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
@@ -92,11 +96,8 @@ class OrderedReader:
             )
 
     def count(self, file: DataFile) -> int:
-        end = 0
-        try:
-            next(self._reader.read(file, _BEYOND), None)
-        except CutShortError as error:
-            end = max(0, error.records - 1)  # the last record may still be incomplete
+        records = count_records(lambda at: self._reader.read(file, at), default=0)
+        end = max(0, records - 1)  # the last record may still be incomplete
         for chunk in self._reader.read(file, end):
             end = chunk.span.end
         return end

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.arrow import where
-from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.stream.event_times import BEFORE_ALL, readable_times, timed
 from trilith.ingest.stream.events import (
     PREVIEWED_RECORDS,
     ContentAddressedSource,
+    count_records,
     live,
     preview,
     recognise,
@@ -34,9 +35,6 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.model.event_time import EventTimeSpec
     from trilith.ps.stream import Stage
-
-# More records than any partition has.
-_BEYOND = 1 << 60
 
 
 class StagedSource:
@@ -200,11 +198,7 @@ class StageSource:
         own = _own(partition)
         if isinstance(self._source, ContentAddressedSource):
             return self._source.records(own)
-        try:
-            next(iter(self._source.read(own, _BEYOND)), None)
-        except CutShortError as error:
-            return error.records
-        return _BEYOND
+        return count_records(partial(self._source.read, own))
 
     def first_us(self) -> int | None:
         """Estimate the stage's first event time from each partition's first records, or return None."""

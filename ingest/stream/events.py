@@ -12,14 +12,18 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import where
+from trilith.ingest.errors import CutShortError
 from trilith.model.values import python_value
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.errors import SourceError
+
+# More records than any partition has.
+BEYOND = 1 << 60
 
 
 # The number of records that are previewed to find a partition's start time.
@@ -307,3 +311,12 @@ def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found
+
+
+def count_records(read: Callable[[int], Iterator[EventChunk]], default: int = BEYOND) -> int:
+    """Count records by reading from an offset beyond their end. Return `default` if that finds no end."""
+    try:
+        next(read(BEYOND), None)
+    except CutShortError as error:
+        return error.records
+    return default

@@ -13,14 +13,14 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from trilith.ingest.arrow import concatenated
-from trilith.ingest.errors import CutShortError, SourceError
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader, path_values
 from trilith.ingest.sources.file_source import natural_key
 from trilith.ingest.sources.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.sources.unrelated_files import DataFileFinder
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
+from trilith.ingest.stream.events import BEYOND, DEFAULT_CHUNK_ROWS, close_stream, count_records
 from trilith.job.data_notes.data_facts import partitions_to_sample
 from trilith.job.opening.file import FORMATS, all_columns_reader
 from trilith.job.opening.reader import reader_of
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 # Limits on the values that are kept, and on those that are parsed to reach further into a text file.
 _KEPT_VALUES, _PARSED_VALUES = 3_000_000, 20_000_000
 _KEPT_RECORDS = 130_000
-_BEYOND = 1 << 60
 _SIGNATURES = {b"PAR1": "parquet", b"ARRO": "arrow", b"\xff\xff\xff\xff": "arrow"}
 
 
@@ -186,13 +185,9 @@ def _sampled(
 
 def _spread(read: Read, kept: int, chunks: list[EventChunk]) -> bool:
     """Add evenly spaced chunks of a file that stores its length. Return whether they are all of it."""
-    length = 0
-    try:
-        next(read(_BEYOND), None)
-    except CutShortError as error:
-        length = error.records
+    length = count_records(read, default=0)
     if length <= 8 * kept:
-        return _thin(read, kept, _BEYOND, chunks)
+        return _thin(read, kept, BEYOND, chunks)
     count = max(2, kept // DEFAULT_CHUNK_ROWS)
     for begin in np.linspace(0, max(0, length - DEFAULT_CHUNK_ROWS), count).astype(int).tolist():
         stream = read(begin)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
+from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.sources.columnar import ParquetTable
 from trilith.ingest.sources.fingerprint import parse_name
 from trilith.ingest.sources.parts import FilePart
@@ -20,7 +20,7 @@ from trilith.ingest.sources.tables.reader import (
     without_skipped,
 )
 from trilith.ingest.sources.tables.rewrites import Rewrites
-from trilith.ingest.stream.events import close_stream, lost_chunks
+from trilith.ingest.stream.events import close_stream, count_records, lost_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
 # A partition with this suffix skips the rows of its file up to an event time, in microseconds.
 _AFTER = re.compile(r"~after-([0-9]+)$")
-# More records than any file has.
-_BEYOND = 1 << 60
 
 
 class TableSource:
@@ -91,11 +89,7 @@ class TableSource:
                     self._check_untraceable(event_ts_us)
 
     def records(self, partition: str) -> int:
-        try:
-            next(self.read(partition, _BEYOND), None)
-        except CutShortError as error:
-            return error.records
-        return _BEYOND
+        return count_records(lambda at: self.read(partition, at))
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         chunks = self.read(partition, 0)
