@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pytest
 
 from tests.browser import LEAST_INK, browser, ink, opened
@@ -11,7 +12,6 @@ from tests.e2e.slates import check_self_contained, spec
 from trilith.cluster.verdict import Verdict
 from trilith.tools.report import (
     Band,
-    BarChart,
     DataTable,
     Level,
     LineChart,
@@ -19,7 +19,7 @@ from trilith.tools.report import (
     Plot,
     Series,
     Tile,
-    bar_chart,
+    latency_chart,
     line_chart,
     render_page,
 )
@@ -42,7 +42,7 @@ LINES = LineChart(
     bands=(Band(1, 2, "here"),),
     levels=(Level(0.5, "bar"),),
 )
-BARS = BarChart("bars", "ms", "requests", [0.0, 1.0, 2.0], [3, 5], 0, (("p50", 1.2), ("p99", 1.9)))
+BARS = latency_chart(np.repeat([*range(47), 48.0], [3, 5] * 24), (("p50", 1.2), ("p99", 1.9)))
 
 
 def page() -> Page:
@@ -50,7 +50,7 @@ def page() -> Page:
         "Title <b>",
         "about & so on",
         (Tile("t", "1", "fine", True), Tile("u", "2", "not", False), Tile("v", "3")),
-        (Plot("p", "c", line_chart(LINES), (("a", 0),)), Plot("q", "d", bar_chart(BARS))),
+        (Plot("p", "c", line_chart(LINES), (("a", 0),)), Plot("q", "d", BARS)),
         (("key", "value <x>"),),
         (("source", "<script>alert(1)</script>"),),
         Verdict(False, "worse & <worse>"),
@@ -68,10 +68,10 @@ def test_a_page_loads_nothing_and_escapes_everything() -> None:
 
 def test_charts_say_what_they_are_and_have_every_point() -> None:
     assert 'aria-label="two &lt;lines&gt; &amp; more"' in line_chart(LINES)
-    lines, bars = spec(line_chart(LINES)), spec(bar_chart(BARS))
+    lines, bars = spec(line_chart(LINES)), spec(BARS)
     assert lines["data"] == [[[0, 1, 2, 3], [0.1, None, 0.3, 0.2]], [[0, 3], [0.2, 0.2]]]
     assert (lines["decimals"], lines["unit"]) == (2, "")
-    assert bars["data"] == [[[0.0, 1.0], [3, 5]]]
+    assert bars["data"] == [[list(range(48)), [3, 5] * 24]]
 
 
 @pytest.mark.system
@@ -90,7 +90,7 @@ def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
 def test_empty_charts_say_so() -> None:
     empty = LineChart("e", "x", "y", (Series("a", [], [], 0), Series("b", [1], [None], 1)))
     assert "nothing was measured" in line_chart(empty)
-    assert "nothing was measured" in bar_chart(BarChart("e", "x", "y", [0, 1], [0], 0))
+    assert "nothing was measured" in latency_chart(np.empty(0))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from trilith.base.units import format_duration
 from trilith.cluster.verdict import Verdict
 from trilith.tools.backtest.methods import BaseRate
 from trilith.tools.compare.page import signed
-from trilith.tools.report import DataTable, Level, LineChart, Page, Plot, Series, Tile, line_chart
+from trilith.tools.report import DataTable, Level, LineChart, Page, Plot, Series, Tile
 from trilith.tools.report.intervals import ConfidenceInterval, interval_chart
 
 if TYPE_CHECKING:
@@ -102,5 +102,4 @@ def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> l
         x_is_time=True,
     )
     caption = "Below the dotted line, a method was better than online training."
-    legend = tuple((one.name, one.color) for one in series)
-    return [Plot("By period", caption, line_chart(chart), legend)]
+    return [Plot.of("By period", caption, chart, legend=series)]

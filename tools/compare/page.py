@@ -10,7 +10,7 @@ from trilith.base import formatting
 from trilith.cluster.verdict import Verdict
 from trilith.model.event_time import OffsetClock
 from trilith.tools.compare.blocks import aligned
-from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile, line_chart
+from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile
 from trilith.tools.report.charts import Level
 from trilith.tools.report.intervals import MOST_INTERVALS, ConfidenceInterval, interval_chart
 
@@ -177,10 +177,10 @@ def _course_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plo
         x_unit="records",
     )
     return [
-        Plot(
+        Plot.of(
             "Runners-up over time",
             "Below the dotted line, a trial was better than the overall best trial.",
-            line_chart(chart),
-            tuple((one.name, one.color) for one in series),
+            chart,
+            legend=series,
         )
     ]

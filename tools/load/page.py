@@ -119,15 +119,12 @@ def _rates(timeline: _Timeline) -> Plot:
     ones = np.ones(len(timeline.recording.due_s)) / timeline.step_s
     requested = timeline.of(ones, timeline.is_over, np.sum, 0, "due")
     failed = timeline.of(ones, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed")
-    return Plot(
+    return Plot.of(
         "Requests per second",
         "Requests are counted at the time they were due.",
-        line_chart(
-            LineChart(
-                "Requests over time", SINCE_START, "requests/s", (requested, failed), from_zero=True
-            )
+        LineChart(
+            "Requests over time", SINCE_START, "requests/s", (requested, failed), from_zero=True
         ),
-        (("due", 0), ("failed", 1)),
     )
 
 
@@ -143,18 +140,15 @@ def _distribution(recording: Recording) -> Plot:
 
 def _staleness(timeline: _Timeline) -> Plot:
     line = timeline.of(timeline.recording.staleness_s, timeline.is_responded, np.max, 0, "oldest")
-    return Plot(
+    return Plot.of(
         "Age of the weights",
         "The age of the oldest weights that served a request in each interval.",
-        line_chart(
-            LineChart(
-                "Age of the weights over time",
-                SINCE_START,
-                "seconds",
-                (line,),
-                "{:.2f} s",
-                from_zero=True,
-            )
+        LineChart(
+            "Age of the weights over time",
+            SINCE_START,
+            "seconds",
+            (line,),
+            "{:.2f} s",
+            from_zero=True,
         ),
-        (("oldest", 0),),
     )

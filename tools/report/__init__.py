@@ -5,11 +5,9 @@ Interface: `Page`, `render_page`, `RunHistory`, `charts` and `intervals`.
 
 from trilith.tools.report.charts import (
     Band,
-    BarChart,
     Level,
     LineChart,
     Series,
-    bar_chart,
     latency_chart,
     line_chart,
 )
@@ -27,7 +25,6 @@ from trilith.tools.report.run_plots import (
 __all__ = [
     "SINCE_START",
     "Band",
-    "BarChart",
     "DataTable",
     "Level",
     "LineChart",
@@ -37,7 +34,6 @@ __all__ = [
     "RunHistory",
     "Series",
     "Tile",
-    "bar_chart",
     "freshness_plot",
     "freshness_tile",
     "latency_chart",

@@ -69,33 +69,28 @@ class LineChart:
     x_unit: str = "s"
 
 
-@dataclass(frozen=True, slots=True)
-class BarChart:
-    """A histogram: counts[i] values between edges[i] and edges[i + 1]. marks: values to label."""
-
-    label: str
-    x_label: str
-    y_label: str
-    edges: Sequence[float]
-    counts: Sequence[int]
-    color: int
-    marks: tuple[tuple[str, float], ...] = ()
-
-
 def latency_chart(latencies_ms: F64, marks: Sequence[tuple[str, float]] = ()) -> str:
-    """Return a histogram of latencies as HTML, without the slowest 0.5 %."""
+    """Return a histogram of latencies as HTML, without the slowest 0.5 %. `marks` are values to label."""
     high = float(np.percentile(latencies_ms, 99.5)) if len(latencies_ms) else 1.0
     counts, edges = np.histogram(latencies_ms, bins=_BARS, range=(0.0, high or 1.0))
-    return bar_chart(
-        BarChart(
-            "Latency distribution",
-            "milliseconds",
-            "requests",
-            edges.tolist(),
-            counts.tolist(),
-            0,
-            tuple(marks),
-        )
+    return _chart(
+        "Latency distribution",
+        {
+            "x": "number",
+            "x_label": "milliseconds",
+            "y_label": "requests",
+            "x_unit": "milliseconds",
+            "decimals": 0,
+            "unit": "",
+            "from_zero": True,
+            "bars": True,
+            "edges": _short(edges.tolist()),
+            "marks": [[name, value] for name, value in marks],
+            "series": [{"name": "requests", "color": 0}],
+            "data": [[_short(edges[:-1].tolist()), counts.tolist()]],
+        }
+        if counts.any()
+        else None,
     )
 
 
@@ -119,28 +114,6 @@ def line_chart(chart: LineChart) -> str:
             "data": [[_short(one.xs), _short(one.ys)] for one in chart.series if len(one.xs)],
         }
         if known
-        else None,
-    )
-
-
-def bar_chart(chart: BarChart) -> str:
-    return _chart(
-        chart.label,
-        {
-            "x": "number",
-            "x_label": chart.x_label,
-            "y_label": chart.y_label,
-            "x_unit": chart.x_label,
-            "decimals": 0,
-            "unit": "",
-            "from_zero": True,
-            "bars": True,
-            "edges": _short(chart.edges),
-            "marks": [[name, value] for name, value in chart.marks],
-            "series": [{"name": chart.y_label, "color": chart.color}],
-            "data": [[_short(chart.edges[:-1]), list(chart.counts)]],
-        }
-        if any(chart.counts)
         else None,
     )
 

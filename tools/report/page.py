@@ -8,10 +8,13 @@ from html import escape
 from importlib.resources import files
 from typing import TYPE_CHECKING
 
+from trilith.tools.report.charts import line_chart
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.cluster.verdict import Verdict
+    from trilith.tools.report.charts import LineChart, Series
 
 _MOST_ACROSS = 6
 _STYLES = ("palette.css", "uplot.css", "charts.css", "report.css")
@@ -37,6 +40,12 @@ class Plot:
     caption: str
     drawing: str
     legend: Legend = ()
+
+    @classmethod
+    def of(cls, title: str, caption: str, chart: LineChart, legend: Sequence[Series] = ()) -> Plot:
+        """Plot a line chart. By default, the legend lists its lines in the order of their colors."""
+        lines = legend or sorted(chart.series, key=lambda one: one.color)
+        return cls(title, caption, line_chart(chart), tuple((one.name, one.color) for one in lines))
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base.units import format_duration
-from trilith.tools.report.charts import Level, LineChart, Series, line_chart
+from trilith.tools.report.charts import Level, LineChart, Series
 from trilith.tools.report.page import Plot
 from trilith.tools.report.run import course
 from trilith.worker.metrics.traffic import Traffic, combined
@@ -75,7 +75,7 @@ def loop_plots(run: Run) -> list[Plot]:
             chart = LineChart(
                 label, "event time, UTC", label, (line,), "{:.4f}", from_zero=True, x_is_time=True
             )
-            plots.append(Plot(label.capitalize(), meaning, line_chart(chart), _legend(line)))
+            plots.append(Plot.of(label.capitalize(), meaning, chart))
     return plots
 
 
@@ -98,12 +98,11 @@ def _retrieval_plots(run: Run) -> list[Plot]:
         others = [getattr(one.summary, f"popular_{name}") for one in points]
         popular = Series("recently popular", xs, others, 1, dashed=True)
         plots.append(
-            Plot(
+            Plot.of(
                 f"{title} over all items",
                 f"{meaning}; higher is better. Each point has about {requests // len(points):,} "
                 "sampled events, which were predicted before they were trained on.",
-                line_chart(_over_time(run, f"{title} by event time", title, (popular, model))),
-                _legend(model, popular),
+                _over_time(run, f"{title} by event time", title, (popular, model)),
             )
         )
     return plots
@@ -112,35 +111,32 @@ def _retrieval_plots(run: Run) -> list[Plot]:
 def _log_loss_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.log_loss, 0)
     rate = _series("base-rate baseline", run, points, lambda metrics: metrics.base_rate_log_loss, 1)
-    return Plot(
+    return Plot.of(
         "Log loss against the base-rate baseline",
         "Each example is predicted before it is trained on; lower is better. The dashed line is the "
         "loss of predicting each point's positive rate, which is known only in hindsight.",
-        line_chart(_over_time(run, "Log loss by event time", "log loss", (rate, model))),
-        _legend(model, rate),
+        _over_time(run, "Log loss by event time", "log loss", (rate, model)),
     )
 
 
 def _error_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, _rmse, 0)
     mean = _series("mean baseline", run, points, _rmse_of_baseline, 1)
-    return Plot(
+    return Plot.of(
         "Error against the mean baseline",
         "Root mean squared error; each example is predicted before it is trained on. The dashed line "
         "is the error of predicting each point's mean label, which is known only in hindsight.",
-        line_chart(_over_time(run, "Error by event time", "RMSE", (mean, model))),
-        _legend(model, mean),
+        _over_time(run, "Error by event time", "RMSE", (mean, model)),
     )
 
 
 def _mean_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("mean prediction", run, points, lambda metrics: metrics.mean_prediction, 0)
     labels = _series("mean label", run, points, lambda metrics: metrics.click_rate, 1)
-    return Plot(
+    return Plot.of(
         "Mean prediction and mean label",
         "A gap between the lines means that the model predicts too high or too low.",
-        line_chart(_over_time(run, "Means by event time", "label", (labels, model))),
-        _legend(model, labels),
+        _over_time(run, "Means by event time", "label", (labels, model)),
     )
 
 
@@ -171,38 +167,33 @@ def freshness_plot(run: Run) -> list[Plot]:
     live = _series("live", run, both[0], lambda metrics: metrics.log_loss, 0)
     frozen = _series(f"frozen {age} before", run, both[1], lambda metrics: metrics.log_loss, 3)
     return [
-        Plot(
+        Plot.of(
             f"Gain from {age} of freshness",
             f"The same {freshness.live.examples:,} examples, predicted by the live model and by a copy "
             f"frozen {age} of event time earlier. The gap is the cost of a stale model.",
-            line_chart(_over_time(run, "Log loss, live and frozen", "log loss", (frozen, live))),
-            _legend(live, frozen),
+            _over_time(run, "Log loss, live and frozen", "log loss", (frozen, live)),
         )
     ]
 
 
 def _auc_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.auc, 0)
-    return Plot(
+    return Plot.of(
         "AUC",
         "The probability that a positive example scores above a negative one. Random scores give 0.5.",
-        line_chart(_over_time(run, "AUC by event time", "AUC", (model,))),
-        _legend(model),
+        _over_time(run, "AUC by event time", "AUC", (model,)),
     )
 
 
 def _calibration_plot(run: Run, points: Sequence[Point]) -> Plot:
     model = _series("model", run, points, lambda metrics: metrics.calibration, 0)
-    return Plot(
+    return Plot.of(
         "Calibration",
         "Sum of predictions divided by positives. Above 1 the model overpredicts, and below 1 it "
         "underpredicts.",
-        line_chart(
-            _over_time(
-                run, "Calibration by event time", "predicted / observed", (model,), Level(1.0, "")
-            )
+        _over_time(
+            run, "Calibration by event time", "predicted / observed", (model,), Level(1.0, "")
         ),
-        _legend(model),
     )
 
 
@@ -213,19 +204,17 @@ def rows_plot(history: Sequence[RunProgress]) -> Plot:
         admitted, expired = [p.rows_admitted for p in history], [p.rows_expired for p in history]
         lines.append(Series("admitted so far", times, admitted, 2))
         lines.append(Series("expired so far", times, expired, 1))
-    return Plot(
+    return Plot.of(
         "Embeddings",
         "Each ID has an embedding from its admission until it expires.",
-        line_chart(
-            LineChart(
-                "Embeddings live, admitted so far and expired so far",
-                SINCE_START,
-                "embeddings",
-                tuple(reversed(lines)),
-                from_zero=True,
-            )
+        LineChart(
+            "Embeddings live, admitted so far and expired so far",
+            SINCE_START,
+            "embeddings",
+            tuple(reversed(lines)),
+            from_zero=True,
         ),
-        _legend(*lines),
+        legend=lines,
     )
 
 
@@ -241,15 +230,12 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
         ],
         0,
     )
-    return Plot(
+    return Plot.of(
         "Speed",
         "Examples read, predicted and trained on per second.",
-        line_chart(
-            LineChart(
-                "Examples per second", SINCE_START, "examples per second", (speed,), from_zero=True
-            )
+        LineChart(
+            "Examples per second", SINCE_START, "examples per second", (speed,), from_zero=True
         ),
-        _legend(speed),
     )
 
 
@@ -290,7 +276,3 @@ def _over_time(
         x_is_time=timed,
         x_unit="records",
     )
-
-
-def _legend(*series: Series) -> tuple[tuple[str, int], ...]:
-    return tuple((one.name, one.color) for one in series)

@@ -21,7 +21,6 @@ from trilith.tools.report import (
     Series,
     freshness_plot,
     latency_chart,
-    line_chart,
     rows_plot,
     speed_plot,
 )
@@ -71,12 +70,11 @@ def _earnings_plot(found: Earnings) -> Plot:
     chart = LineChart(
         "Clicks earned", SINCE_START, "clicks per request", lines, "{:.2f}", bands=bands
     )
-    return Plot(
+    return Plot.of(
         "Clicks earned",
         "Expected clicks of the served slates (live), and of other rankings of the same candidates. The frozen "
         "copy of the model no longer trains, so it misses new items and trends. The summary covers the shaded time.",
-        line_chart(chart),
-        tuple((one.name, one.color) for one in lines),
+        chart,
     )
 
 
@@ -85,21 +83,19 @@ def _recovery_plot(seen: DemoResult) -> Plot:
     responses = np.searchsorted([response.at_s for response in seen.answers], times)
     served = Series("impressions served", times, (responses * SHOWN).tolist(), 1)
     trained = Series("examples trained on", times, [one.examples for one in seen.history], 0)
-    return Plot(
+    return Plot.of(
         "Recovery from a killed shard",
         "While the shard is down (shaded), the replicas keep serving and training pauses. Training then catches "
         "up. It always trails serving, because an impression waits for its click.",
-        line_chart(
-            LineChart(
-                "Impressions served and examples trained on",
-                SINCE_START,
-                "total",
-                (served, trained),
-                from_zero=True,
-                bands=_outage(seen),
-            )
+        LineChart(
+            "Impressions served and examples trained on",
+            SINCE_START,
+            "total",
+            (served, trained),
+            from_zero=True,
+            bands=_outage(seen),
         ),
-        ((served.name, served.color), (trained.name, trained.color)),
+        legend=(served, trained),
     )
 
 
@@ -110,21 +106,18 @@ def _sync_plot(seen: DemoResult) -> Plot:
         if after.updates > before.updates
     ]
     size = Series("kB per sync", [at_s for at_s, _ in steps], [kb for _, kb in steps], 0)
-    return Plot(
+    return Plot.of(
         "Sync",
         "Size of the model updates that a replica applies. Each update holds only the rows that changed.",
-        line_chart(
-            LineChart(
-                "Size of model updates",
-                SINCE_START,
-                "kB per sync",
-                (size,),
-                "{:.1f} kB",
-                from_zero=True,
-                bands=_outage(seen),
-            )
+        LineChart(
+            "Size of model updates",
+            SINCE_START,
+            "kB per sync",
+            (size,),
+            "{:.1f} kB",
+            from_zero=True,
+            bands=_outage(seen),
         ),
-        ((size.name, size.color),),
     )
 
 
@@ -135,40 +128,36 @@ def _outage(seen: DemoResult) -> tuple[Band, ...]:
 
 def _auc_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.auc)
-    return Plot(
+    return Plot.of(
         "Progressive AUC against the oracle's",
         "AUC of each second's examples, predicted before training on them. The oracle knows the true "
         "click probability, so no model can beat it for long.",
-        line_chart(
-            LineChart(
-                "AUC by second, of the model and the oracle",
-                SINCE_START,
-                "AUC",
-                (oracle, model),
-                "{:.4f}",
-                bands=_last_quarter(seen),
-            )
+        LineChart(
+            "AUC by second, of the model and the oracle",
+            SINCE_START,
+            "AUC",
+            (oracle, model),
+            "{:.4f}",
+            bands=_last_quarter(seen),
         ),
-        (("oracle", oracle.color), ("model", model.color)),
+        legend=(oracle, model),
     )
 
 
 def _log_loss_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.log_loss)
-    return Plot(
+    return Plot.of(
         "Progressive log loss",
         "Mean over each second's examples, natural logarithm; lower is better.",
-        line_chart(
-            LineChart(
-                "Log loss by second, of the model and the oracle",
-                SINCE_START,
-                "log loss",
-                (oracle, model),
-                "{:.4f}",
-                bands=_last_quarter(seen),
-            )
+        LineChart(
+            "Log loss by second, of the model and the oracle",
+            SINCE_START,
+            "log loss",
+            (oracle, model),
+            "{:.4f}",
+            bands=_last_quarter(seen),
         ),
-        (("oracle", oracle.color), ("model", model.color)),
+        legend=(oracle, model),
     )
 
 
@@ -179,23 +168,20 @@ def _staleness_plot(seen: DemoResult) -> Plot:
     p99 = Series("p99", times, [progress.staleness_p99_s for progress in known], 1)
     seconds, oldest = _by_whole_second(seen.answers, lambda some: max(a.staleness_s for a in some))
     responded = Series("oldest weights served", seconds, oldest, 2, dashed=True)
-    return Plot(
+    return Plot.of(
         "Staleness",
         "Time from reading an example to serving its update (p50 and p99 over both replicas' recent "
         "updates), and the age of the oldest weights served in each second.",
-        line_chart(
-            LineChart(
-                "Staleness over time",
-                SINCE_START,
-                "seconds",
-                (responded, p50, p99),
-                "{:.2f} s",
-                from_zero=True,
-                bands=_outage(seen),
-                levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
-            )
+        LineChart(
+            "Staleness over time",
+            SINCE_START,
+            "seconds",
+            (responded, p50, p99),
+            "{:.2f} s",
+            from_zero=True,
+            bands=_outage(seen),
+            levels=(Level(STALENESS_BAR_S, f"at most {STALENESS_BAR_S:g} s at p99"),),
         ),
-        (("p50", 0), ("p99", 1), ("oldest weights served", 2)),
     )
 
 
@@ -219,39 +205,34 @@ def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
 
     seconds, middle = _by_whole_second(answers, of(50))
     _, slow = _by_whole_second(answers, of(95))
-    return Plot(
+    return Plot.of(
         "Predict latency over time",
         "The median and the 95th percentile of each second.",
-        line_chart(
-            LineChart(
-                "Latency by second",
-                SINCE_START,
-                "milliseconds",
-                (Series("p95", seconds, slow, 1), Series("p50", seconds, middle, 0)),
-                "{:.2f} ms",
-                from_zero=True,
-            )
+        LineChart(
+            "Latency by second",
+            SINCE_START,
+            "milliseconds",
+            (Series("p95", seconds, slow, 1), Series("p50", seconds, middle, 0)),
+            "{:.2f} ms",
+            from_zero=True,
         ),
-        (("p50", 0), ("p95", 1)),
     )
 
 
 def _calibration_plot(seen: DemoResult) -> Plot:
     model, oracle = _by_second(seen, lambda metrics: metrics.calibration)
-    return Plot(
+    return Plot.of(
         "Calibration",
         "Sum of predictions divided by clicks in each second. 1 is perfect; noise affects the oracle too.",
-        line_chart(
-            LineChart(
-                "Calibration by second",
-                SINCE_START,
-                "predictions / clicks",
-                (oracle, model),
-                "{:.3f}",
-                levels=(Level(1.0, ""),),
-            )
+        LineChart(
+            "Calibration by second",
+            SINCE_START,
+            "predictions / clicks",
+            (oracle, model),
+            "{:.3f}",
+            levels=(Level(1.0, ""),),
         ),
-        (("oracle", oracle.color), ("model", model.color)),
+        legend=(oracle, model),
     )
 
 
