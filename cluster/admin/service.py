@@ -37,10 +37,6 @@ MOST_OPERATIONS = 6
 _LAST_SLOT = (1 << 16) - 1
 
 
-class _DeadlineError(Exception):
-    """The caller disconnected, or its deadline has passed."""
-
-
 class AdminService(pb_grpc.AdminServicer):
     """The gRPC servicer that forwards admin requests to a job. Thread-safe.
 
@@ -56,36 +52,30 @@ class AdminService(pb_grpc.AdminServicer):
         self, request: pb.GetStatusRequest, context: grpc.ServicerContext
     ) -> pb.JobStatus:
         del request
-        return self._respond(
-            "status", context, lambda: message_of(pb.JobStatus, self._target.status())
-        )
+        with _responding("status", context):
+            return message_of(pb.JobStatus, self._target.status())
 
     def ListTables(  # noqa: N802
         self, request: pb.ListTablesRequest, context: grpc.ServicerContext
     ) -> pb.ListTablesResponse:
         del request
-
-        def work() -> pb.ListTablesResponse:
+        with _responding("tables", context):
             tables = self._target.tables()
             return pb.ListTablesResponse(tables=[message_of(pb.TableStatus, one) for one in tables])
-
-        return self._respond("tables", context, work)
 
     def InspectFid(  # noqa: N802
         self, request: pb.InspectFidRequest, context: grpc.ServicerContext
     ) -> pb.InspectFidResponse:
-        def work() -> pb.InspectFidResponse:
+        with _responding("inspect fid", context):
             table = request.table if request.HasField("table") else None
             feature = request.feature if request.HasField("feature") else None
             rows = self._target.inspect_fid(request.fid, table, feature)
             return pb.InspectFidResponse(rows=[message_of(pb.InspectedRow, row) for row in rows])
 
-        return self._respond("inspect fid", context, work)
-
     def InspectSlot(  # noqa: N802
         self, request: pb.InspectSlotRequest, context: grpc.ServicerContext
     ) -> pb.InspectSlotResponse:
-        def work() -> pb.InspectSlotResponse:
+        with _responding("inspect slot", context):
             slot: int | str = request.slot
             if request.HasField("feature"):
                 slot = request.feature
@@ -101,18 +91,13 @@ class AdminService(pb_grpc.AdminServicer):
                 slots=[message_of(pb.InspectedSlot, one) for one in slots]
             )
 
-        return self._respond("inspect slot", context, work)
-
     def ListCheckpoints(  # noqa: N802
         self, request: pb.ListCheckpointsRequest, context: grpc.ServicerContext
     ) -> pb.ListCheckpointsResponse:
         del request
-
-        def work() -> pb.ListCheckpointsResponse:
+        with _responding("snapshot list", context):
             checkpoints = [message_of(pb.Checkpoint, one) for one in self._target.checkpoints()]
             return pb.ListCheckpointsResponse(checkpoints=checkpoints)
-
-        return self._respond("snapshot list", context, work)
 
     def CreateSnapshot(  # noqa: N802
         self, request: pb.CreateSnapshotRequest, context: grpc.ServicerContext
@@ -170,21 +155,16 @@ class AdminService(pb_grpc.AdminServicer):
         self, request: pb.PauseRequest, context: grpc.ServicerContext
     ) -> pb.PauseResponse:
         """Pause training or publishing without waiting for running operations."""
-
-        def work() -> pb.PauseResponse:
+        with _responding("pause", context):
             self._target.pause(pausable_of(request.what))
             return pb.PauseResponse()
-
-        return self._respond("pause", context, work)
 
     def Resume(  # noqa: N802
         self, request: pb.ResumeRequest, context: grpc.ServicerContext
     ) -> pb.ResumeResponse:
-        def work() -> pb.ResumeResponse:
+        with _responding("resume", context):
             self._target.resume(pausable_of(request.what))
             return pb.ResumeResponse()
-
-        return self._respond("resume", context, work)
 
     def Expire(  # noqa: N802
         self, request: pb.ExpireRequest, context: grpc.ServicerContext
@@ -198,23 +178,18 @@ class AdminService(pb_grpc.AdminServicer):
     def Cancel(  # noqa: N802
         self, request: pb.CancelRequest, context: grpc.ServicerContext
     ) -> pb.CancelResponse:
-        def work() -> pb.CancelResponse:
+        with _responding("cancel", context):
             cancelled = self._target.cancel(request.name if request.HasField("name") else None)
             return pb.CancelResponse(operation=message_of(pb.Operation, cancelled))
-
-        return self._respond("cancel", context, work)
 
     def ServeModels(  # noqa: N802
         self, request: pb.ServeModelsRequest, context: grpc.ServicerContext
     ) -> pb.Models:
         """List or change the served models, without waiting for other admin operations."""
         change = request.WhichOneof("change")
-
-        def work() -> pb.Models:
+        with _responding(f"models {change or 'list'}", context):
             models = _serve_models(self._target, request)
             return pb.Models(models=[message_of(pb.ServedModel, one) for one in models])
-
-        return self._respond(f"models {change or 'list'}", context, work)
 
     def _operate(
         self,
@@ -225,17 +200,13 @@ class AdminService(pb_grpc.AdminServicer):
         dry_run: bool = False,
     ) -> _Response:
         """Run a long operation, and log it unless it is a dry run."""
-
-        def logged() -> _Response:
-            with self._let_in(name):
-                if dry_run:
-                    return work()
-                logger.info("%s, requested by %s", name, context.peer())
-                response = work()
-                logger.info("%s: %s", name, " ".join(str(response).split()) or "nothing to report")
-                return response
-
-        return self._respond(f"dry run of {name}" if dry_run else name, context, logged)
+        with _responding(f"dry run of {name}" if dry_run else name, context), self._let_in(name):
+            if dry_run:
+                return work()
+            logger.info("%s, requested by %s", name, context.peer())
+            response = work()
+            logger.info("%s: %s", name, " ".join(str(response).split()) or "nothing to report")
+            return response
 
     @contextmanager
     def _let_in(self, name: str) -> Iterator[None]:
@@ -249,29 +220,24 @@ class AdminService(pb_grpc.AdminServicer):
         finally:
             self._operating.release()
 
-    def _respond(
-        self, name: str, context: grpc.ServicerContext, work: Callable[[], _Response]
-    ) -> _Response:
-        """Run a request handler, and convert any error to a gRPC status."""
-        try:
-            if not context.is_active():
-                raise _DeadlineError  # noqa: TRY301  # all rejections are handled below
-            return work()
-        except _DeadlineError:
-            code, message = (
-                grpc.StatusCode.DEADLINE_EXCEEDED,
-                "the deadline passed before the call began; nothing was done",
-            )
-        except PsError as error:
-            code, message = code_of(error), str(error)
-            context.set_trailing_metadata(metadata_of(error))
-            logger.info("%s rejected: %s", name, message)
-        except Exception:
-            incident = uuid.uuid4().hex
-            logger.exception("%s failed, incident %s", name, incident)
-            code = grpc.StatusCode.INTERNAL
-            message = f"{name} failed in the job; its log has the details under {incident}"
-        return abort(context, code, message)
+
+@contextmanager
+def _responding(name: str, context: grpc.ServicerContext) -> Iterator[None]:
+    """Convert any error to a gRPC status. Reject the call if the caller no longer waits for it."""
+    if not context.is_active():
+        message = "the deadline passed before the call began; nothing was done"
+        abort(context, grpc.StatusCode.DEADLINE_EXCEEDED, message)
+    try:
+        yield
+    except PsError as error:
+        context.set_trailing_metadata(metadata_of(error))
+        logger.info("%s rejected: %s", name, error)
+        abort(context, code_of(error), str(error))
+    except Exception:
+        incident = uuid.uuid4().hex
+        logger.exception("%s failed, incident %s", name, incident)
+        message = f"{name} failed in the job; its log has the details under {incident}"
+        abort(context, grpc.StatusCode.INTERNAL, message)
 
 
 def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
