@@ -137,20 +137,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
 
     from trilith.base import formatting
     from trilith.cli.outcome import show_recipe
-    from trilith.job.facts import (
-        admin_facts,
-        cluster_facts,
-        dense_facts,
-        feature_facts,
-        model_facts,
-        names_facts,
-        recommender_facts,
-        statistics_facts,
-        status_page_facts,
-        store_facts,
-        table_facts,
-        unique_facts,
-    )
+    from trilith.job import facts
     from trilith.job.model_recipe import recipe_facts
 
     def line(heading: str, text: str) -> None:
@@ -165,7 +152,7 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
     features = Table("feature", "kind", "reads", box=SIMPLE_HEAD)
     for heading in ("slot", "table", "ttl", "admission"):
         features.add_column(heading, justify="right" if heading == "slot" else "left")
-    for feature in feature_facts(plan):
+    for feature in facts.feature_facts(plan):
         slot = "dense" if feature.slot is None else str(feature.slot)
         features.add_row(
             feature.name,
@@ -177,27 +164,27 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
             feature.admission,
         )
     screen.print(features)
-    line("model", model_facts(plan, model))
+    line("model", facts.model_facts(plan, model))
     show_recipe(screen, recipe_facts(plan.recipe, plan.mode))
-    if counted := statistics_facts(plan):
+    if counted := facts.statistics_facts(plan):
         line("statistics", counted)
-    for table in table_facts(plan):
+    for table in facts.table_facts(plan):
         line(
             f"table {table.name}",
             f"{table.weights} weights + {table.state} floats of state, {table.row_bytes} bytes per row, "
             f"{formatting.size(table.bytes_per_million)} per million rows with the index",
         )
         line("", f"{table.optimizer}; initializer {table.initializer}; {table.capacity}")
-    if state := recommender_facts(plan):
+    if state := facts.recommender_facts(plan):
         line("state", state)
     if plan.examples.named:
-        line("names", names_facts(plan))
+        line("names", facts.names_facts(plan))
     if train.unique is not None:
-        line("unique", unique_facts(plan))
+        line("unique", facts.unique_facts(plan))
     dense = Table(box=SIMPLE_HEAD)
     for heading in ("dense variable", "shape", "floats", "shard"):
         dense.add_column(heading, justify="left" if heading == "dense variable" else "right")
-    variables = dense_facts(plan)
+    variables = facts.dense_facts(plan)
     for variable in variables:
         shape = " × ".join(map(str, variable.shape))
         owner = str(variable.shard) if variable.slices == 1 else f"all {variable.slices}"
@@ -208,10 +195,10 @@ def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
         screen.print(dense)
     if train.standbys:
         line("standbys", f"{train.standbys} for each shard")
-    line("store", store_facts(plan))
-    line("admin", admin_facts(plan))
-    line("status page", status_page_facts(plan))
-    line("cluster", cluster_facts(plan))
+    line("store", facts.store_facts(plan))
+    line("admin", facts.service_facts(plan.admin))
+    line("status page", facts.service_facts(plan.status_page))
+    line("cluster", facts.cluster_facts(plan))
 
 
 def _show_data(screen: Console, found: DataFacts) -> None:

@@ -17,11 +17,8 @@ from trilith.ps.kernels.layout import row_layout
 from trilith.ps.state.names import name_tables_in
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from trilith.base.rpc.tls import Tls
-    from trilith.base.rpc.tokens import TokenSource
     from trilith.job.plan import Plan
+    from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
     from trilith.model.features import Feature
     from trilith.model.models.options import ModelOptions
     from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -177,29 +174,14 @@ def store_facts(plan: Plan) -> str:
     return f"{printable_url(store.url)}, a checkpoint every {every}, kept: {kept}"
 
 
-def admin_facts(plan: Plan) -> str:
-    admin = plan.admin
-    if admin is None:
+def service_facts(service: AdminSection | StatusPageSection | None) -> str:
+    if service is None:
         return "off"
-    port = "any free port" if admin.port == 0 else f"port {admin.port}"
-    return f"{admin.host}, {port}, {access_facts(admin.tls, admin.tokens)}"
-
-
-def status_page_facts(plan: Plan) -> str:
-    page = plan.status_page
-    if page is None:
-        return "off"
-    port = "any free port" if page.port == 0 else f"port {page.port}"
-    return f"{page.host}, {port}, {access_facts(page.tls, page.tokens)}"
-
-
-def access_facts(tls: Tls | None, tokens: Sequence[TokenSource]) -> str:
-    requested = (
-        "no token" if not tokens else "token" if len(tokens) == 1 else f"{len(tokens)} tokens"
-    )
-    if tls is None:
-        return f"{requested}, no TLS"
-    return f"{requested}, {'TLS' if tls.ca is None else 'mutual TLS'}"
+    port = "any free port" if service.port == 0 else f"port {service.port}"
+    count = len(service.tokens)
+    tokens = "no token" if not count else "token" if count == 1 else f"{count} tokens"
+    tls = "no TLS" if service.tls is None else "TLS" if service.tls.ca is None else "mutual TLS"
+    return f"{service.host}, {port}, {tokens}, {tls}"
 
 
 def cluster_facts(plan: Plan) -> str:

@@ -26,7 +26,7 @@ from trilith.ps.stream import oldest
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U16, U64
     from trilith.ps.handle import PendingCall, ShardHandle
     from trilith.ps.stream import Positions
 
@@ -34,25 +34,33 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class _Route:
+class Route:
     """Feature IDs grouped by shard. Shard s owns fids[starts[s]:starts[s + 1]], and fids == requested[order]."""
 
     fids: U64
     order: I64
-    starts: I64
+    starts: list[int]
 
     def of(self, shard: int) -> slice:
-        return slice(int(self.starts[shard]), int(self.starts[shard + 1]))
+        return slice(self.starts[shard], self.starts[shard + 1])
 
     def has(self, shard: int) -> bool:
-        return bool(self.starts[shard] < self.starts[shard + 1])
+        return self.starts[shard] < self.starts[shard + 1]
+
+
+def route_of(fids: U64, shard_map: U16, shards: int) -> Route:
+    order = np.empty(len(fids), dtype=np.int64)
+    grouped = np.empty(len(fids), dtype=np.uint64)
+    starts = np.zeros(shards + 2, dtype=np.int64)
+    group_by_shard(np.ascontiguousarray(fids), shard_map, order, grouped, starts)
+    return Route(grouped, order, starts.tolist())
 
 
 @dataclass(frozen=True, slots=True)
 class _PullOfAll:
     """An in-flight pull from several shards. result() restores the requested order of the rows."""
 
-    routes: Mapping[str, _Route]
+    routes: Mapping[str, Route]
     parts: Sequence[tuple[int, PendingCall[Pulled]]]
     joined: Callable[[dict[str, F32]], dict[str, F32]]
 
@@ -198,14 +206,10 @@ class RoutingClient:
             self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._map)
         return self._dense_owners[name]
 
-    def _route(self, fids: U64) -> _Route:
+    def _route(self, fids: U64) -> Route:
         if fids.dtype != np.uint64 or fids.ndim != 1:
             raise ShapeError(f"feature IDs must be uint64[n], not {fids.dtype}{list(fids.shape)}")
-        order = np.empty(len(fids), dtype=np.int64)
-        grouped = np.empty(len(fids), dtype=np.uint64)
-        starts = np.zeros(len(self.shards) + 2, dtype=np.int64)
-        group_by_shard(np.ascontiguousarray(fids), self._map, order, grouped, starts)
-        return _Route(grouped, order, starts)
+        return route_of(fids, self._map, len(self.shards))
 
     def _split_rows(self, rows: Mapping[str, RowGradients]) -> list[dict[str, RowGradients]]:
         split: list[dict[str, RowGradients]] = [{} for _ in self.shards]

@@ -14,6 +14,7 @@ from trilith.base.units import parse_duration, parse_size
 from trilith.cli.admin.exit_codes import exit_codes
 from trilith.cli.admin.session import Session
 from trilith.cli.terminal.access_options import OPTIONS, Access, with_parameters
+from trilith.ingest.stream.offset_ranges import union
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -103,7 +104,7 @@ def seconds_of(text: str) -> float:
 
 def skips_of(texts: Sequence[str]) -> Skips:
     """Parse PARTITION:BEGIN-END strings into sorted, merged ranges. Raises SpecError if one is invalid."""
-    found: dict[str, list[tuple[int, int]]] = {}
+    found: list[Skips] = []
     for text in texts:
         match = _SKIP.fullmatch(text)
         if match is None:
@@ -113,18 +114,8 @@ def skips_of(texts: Sequence[str]) -> Skips:
         begin, end = int(match["begin"]), int(match["end"])
         if begin >= end:
             raise SpecError(f"--skip {text!r} is empty; END must be after BEGIN")
-        found.setdefault(match["partition"], []).append((begin, end))
-    return {partition: _joined(ranges) for partition, ranges in found.items()}
-
-
-def _joined(ranges: list[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
-    joined: list[tuple[int, int]] = []
-    for begin, end in sorted(ranges):
-        if joined and begin <= joined[-1][1]:
-            joined[-1] = (joined[-1][0], max(end, joined[-1][1]))
-        else:
-            joined.append((begin, end))
-    return tuple(joined)
+        found.append({match["partition"]: ((begin, end),)})
+    return union(*found)
 
 
 def _is_number(text: str) -> bool:

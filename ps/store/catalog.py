@@ -14,17 +14,16 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.inventory import Inventory, blocks_added, newest_first
+from trilith.ps.store.lease_record import fencing_tokens
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
 from trilith.ps.store.names import (
     BASES,
     BLOCKS,
-    LEASES,
     MANIFESTS,
     SNAPSHOTS,
     base_name,
     block_name,
     cursor_of,
-    fencing_token_of,
     manifest_name,
     shard_of,
     snapshot_of,
@@ -96,7 +95,7 @@ class CheckpointCatalog:
             snapshot_files=snapshots,
             faults=faults,
             foreign=frozenset(foreign),
-            fencing_tokens=tuple(self._fencing_tokens()),
+            fencing_tokens=tuple(fencing_tokens(self.location)),
         )
 
     def positions(self) -> list[Positions]:
@@ -163,7 +162,7 @@ class CheckpointCatalog:
     def newest_cursor(self) -> Cursor:
         """Return the highest version number and fencing token of any file, even a corrupt one, or (0, 0)."""
         seen = [at for folder in (BLOCKS, BASES, MANIFESTS) for at in self._cursors(folder)]
-        generations = [at.generation for at in seen] + self._fencing_tokens()
+        generations = [at.generation for at in seen] + fencing_tokens(self.location)
         return Cursor(max((at.epoch for at in seen), default=0), max(generations, default=0))
 
     def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
@@ -215,10 +214,6 @@ class CheckpointCatalog:
         manifests = {n: i for n, i in listed.items() if n == manifest_name(_cursor(n))}
         snapshots = {i.name: i for i in self.location.list(SNAPSHOTS) if snapshot_of(i.name)}
         return manifests, snapshots
-
-    def _fencing_tokens(self) -> list[int]:
-        found = (fencing_token_of(info.name) for info in self.location.list(LEASES))
-        return sorted(generation for generation in found if generation is not None)
 
     def _read_all(
         self, names: list[str], faults: dict[str, str], foreign: set[str]

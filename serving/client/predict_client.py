@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.rpc.tokens import ClientToken
 from trilith.serving import predict_pb2 as pb
@@ -95,7 +95,8 @@ class PredictClient(ServiceClient):
         request.ignore_unknown_features = ignore_unknown_features
         ask_for_slate(request, places, explore)
         request.will_report = will_report
-        return self._predict(request, model, event_ts_us, request_id, timeout_s)
+        response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
+        return prediction_of(response)
 
     def predict_packed(
         self,
@@ -116,7 +117,8 @@ class PredictClient(ServiceClient):
         request.ignore_unknown_features = ignore_unknown_features
         ask_for_slate(request, places, explore)
         request.will_report = will_report
-        return self._predict(request, model, event_ts_us, request_id, timeout_s)
+        response = self._ask("Predict", request, model, event_ts_us, request_id, timeout_s)
+        return prediction_of(response)
 
     def recommend(
         self,
@@ -150,7 +152,8 @@ class PredictClient(ServiceClient):
         )
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
         request.will_report = will_report
-        return self._recommend(request, model, event_ts_us, request_id, timeout_s)
+        response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
+        return recommendation_of(response)
 
     def similar(
         self,
@@ -173,20 +176,22 @@ class PredictClient(ServiceClient):
         request = recommend_request(context, k, where, exclude)
         request.similar_to.extend(similar_texts(items))
         request.will_report = will_report
-        return self._recommend(request, model, event_ts_us, request_id, timeout_s)
+        response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)
+        return recommendation_of(response)
 
-    def _recommend(
+    def _ask(
         self,
-        request: pb.RecommendRequest,
+        method: str,
+        request: pb.PredictRequest | pb.RecommendRequest,
         model: str,
         event_ts_us: int | None,
         request_id: str,
         timeout_s: float | None,
-    ) -> Recommendation:
+    ) -> Any:
         request.model, request.request_id = model, request_id
         if event_ts_us is not None:
             request.event_ts_us = event_ts_us
-        return recommendation_of(self._call("Recommend", request, timeout_s))
+        return self._call(method, request, timeout_s)
 
     def send(
         self, request: pb.PredictRequest, *, timeout_s: float | None = None
@@ -222,17 +227,3 @@ class PredictClient(ServiceClient):
             "GetModel", pb.GetModelRequest(model=model), timeout_s
         )
         return response
-
-    def _predict(
-        self,
-        request: pb.PredictRequest,
-        model: str,
-        event_ts_us: int | None,
-        request_id: str,
-        timeout_s: float | None,
-    ) -> Prediction:
-        request.model = model
-        request.request_id = request_id
-        if event_ts_us is not None:
-            request.event_ts_us = event_ts_us
-        return prediction_of(self._call("Predict", request, timeout_s))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ps.buckets import even_shard_map
-from trilith.ps.kernels.routing import group_by_shard
+from trilith.ps.client import route_of
 from trilith.serving.errors import (
     BusyError,
     PartAwayError,
@@ -24,7 +24,7 @@ from trilith.serving.sharded.version_rules import oldest
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, U64
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.sharded.part_client import PartClient
@@ -36,18 +36,6 @@ logger = logging.getLogger(__name__)
 _AGAIN_S = 0.2
 # A job's replicas start together and usually find each other in a second or two, so do not warn at once.
 _SILENT_TRIES = 25
-
-
-class _Route(NamedTuple):
-    """Feature IDs grouped by partition p into fids[starts[p]:starts[p + 1]]. `order` has their old indices."""
-
-    fids: U64
-    order: I64
-    starts: list[int]
-
-    def of(self, part: int) -> slice:
-        """Return the slice of `fids` that belongs to a partition, numbered from 0."""
-        return slice(self.starts[part], self.starts[part + 1])
 
 
 class OtherParts:
@@ -74,7 +62,7 @@ class OtherParts:
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
         """Read rows from all model partitions. Raises PartAwayError or PartBusyError if one cannot respond."""
-        routes = {table: self._route(wanted) for table, wanted in fids.items()}
+        routes = {table: route_of(ids, self._map, len(self._parts)) for table, ids in fids.items()}
         requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
@@ -168,13 +156,6 @@ class OtherParts:
         threading.Thread(
             target=self.wait_reached, args=arguments, name="parts", daemon=True
         ).start()
-
-    def _route(self, fids: U64) -> _Route:
-        order = np.empty(len(fids), dtype=np.int64)
-        grouped = np.empty(len(fids), dtype=np.uint64)
-        starts = np.zeros(len(self._parts) + 2, dtype=np.int64)
-        group_by_shard(np.ascontiguousarray(fids), self._map, order, grouped, starts)
-        return _Route(grouped, order, starts.tolist())
 
     def _check(self, version: ModelVersion) -> None:
         """Raise PartAwayError if this replica's model version is too old to combine with other partitions."""

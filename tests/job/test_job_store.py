@@ -18,7 +18,7 @@ from trilith.base.units import format_size
 from trilith.cli.app import app
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.facts import admin_facts, store_facts
+from trilith.job.facts import service_facts, store_facts
 from trilith.job.opening.source import NoSource
 from trilith.job.plan import spread
 from trilith.job.planner import resolve
@@ -151,7 +151,7 @@ def test_a_wrong_store_section_is_rejected(changes: dict[str, Any], said: list[s
 def test_by_default_the_admin_service_listens_on_loopback() -> None:
     plan = plan_of()
     assert plan.admin == AdminSection("127.0.0.1", 0)
-    assert admin_facts(plan) == "127.0.0.1, any free port, no token, no TLS"
+    assert service_facts(plan.admin) == "127.0.0.1, any free port, no token, no TLS"
 
 
 def test_the_admin_service_may_be_off() -> None:
@@ -159,7 +159,7 @@ def test_the_admin_service_may_be_off() -> None:
         text = job_text()[:-1] + f', "admin": {admin}}}'
         plan = resolve(parse_job(text), source=NoSource())
         assert plan.admin is None
-        assert admin_facts(plan) == "off"
+        assert service_facts(plan.admin) == "off"
 
 
 def test_an_admin_service_beyond_loopback_has_a_token_and_tls(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_an_admin_service_beyond_loopback_has_a_token_and_tls(tmp_path: Path) ->
         TokenSource("correct-horse"),
         TokenSource(file=tmp_path / "more.tokens", calls_per_s=2.0),
     )
-    assert admin_facts(plan) == "192.0.2.1, port 7000, 2 tokens, TLS"
+    assert service_facts(plan.admin) == "192.0.2.1, port 7000, 2 tokens, TLS"
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.0.1", "localhost", "[::1]"])
