@@ -11,6 +11,7 @@ from trilith.base.errors import PsError, ShapeError
 from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.gradients import check_push
+from trilith.ps.handle import ShardHandle
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
     WITH_STATE,
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U16, U64
-    from trilith.ps.handle import PendingCall, ShardHandle
+    from trilith.ps.handle import PendingCall
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")
@@ -92,7 +93,7 @@ class _PushToAll:
         )
 
 
-class RoutingClient:
+class RoutingClient(ShardHandle):
     """A ShardHandle for the whole model, built from one handle per shard, in shard order.
 
     Requests go out to all shards before any response is awaited. The client is not thread-safe, but one
@@ -105,13 +106,6 @@ class RoutingClient:
         self._dense_owners: dict[str, int] = {}
         # The variables that the shards hold in slices; None until a pull has returned dense variables.
         self._sliced: frozenset[str] | None = None
-
-    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        """Return the rows for the feature IDs of each table. Has no side effects, so it is safe to retry."""
-        return dict(self.begin_pull(fids, dense=False).result().rows)
-
-    def pull_dense(self) -> dict[str, F32]:
-        return dict(self.begin_pull({}, dense=True).result().dense)
 
     def push(self, push: Push) -> PushReceipt:
         """Send a batch's gradients to the shards that own them, and its stream offsets to every shard.

@@ -45,15 +45,15 @@ class ShardHandle(Protocol):
 
     def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
         """Return a copy of the rows for each table's feature IDs: uint64[n] -> float32[n, width]."""
-        ...
+        return dict(self.begin_pull(fids, dense=False).result().rows)
 
     def pull_dense(self) -> dict[str, F32]:
         """Return copies of this shard's dense variables, by name."""
-        ...
+        return dict(self.begin_pull({}, dense=True).result().dense)
 
     def push(self, push: Push) -> PushReceipt:
         """Apply one batch's gradients exactly once."""
-        ...
+        return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         """Start a pull of rows and, if `dense` is set, of the dense variables.

@@ -21,6 +21,7 @@ from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
 from trilith.ps.gradients import check_push
+from trilith.ps.handle import ShardHandle
 from trilith.ps.messages import Pulled
 from trilith.ps.net import connection, messages
 from trilith.ps.net.messages import TargetShard
@@ -30,12 +31,12 @@ from trilith.ps.table.arrays import for_kernel
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Push, PushReceipt
+    from trilith.ps.messages import Push
     from trilith.ps.net.pushes import PendingPush
     from trilith.ps.net.selection import Selection
     from trilith.ps.stream import Positions
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 _BASE_DEADLINE_S = 1_800.0
 
 
-class RemoteShard:
+class RemoteShard(ShardHandle):
     """A thread-safe ShardHandle and block source for a remote shard, with its own connection.
 
     Calls raise the shard's errors, TokenRefusedError if the shard belongs to another job, and
@@ -95,15 +96,6 @@ class RemoteShard:
     def is_unavailable(self) -> bool:
         """Whether a call has failed to reach the shard, with no successful call since."""
         return self._unavailable
-
-    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        return dict(self.begin_pull(fids, dense=False).result().rows)
-
-    def pull_dense(self) -> dict[str, F32]:
-        return dict(self.begin_pull({}, dense=True).result().dense)
-
-    def push(self, push: Push) -> PushReceipt:
-        return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PendingPull:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.handle import Done
+from trilith.ps.handle import Done, ShardHandle
 from trilith.ps.net.selection import selected
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.ps.weights import ShardWeights
 
 
-class LocalShard:
+class LocalShard(ShardHandle):
     """A thread-safe ShardHandle and BlockSource for a shard server in this process.
 
     generation: The leadership number (fencing token) that leader-only calls require, or None for any.
@@ -36,15 +36,6 @@ class LocalShard:
         self._of = (shard, shards)
         self._generation = generation
         self._is_closed = False
-
-    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        return dict(self._leader("pull").pull(fids, dense=False).rows)
-
-    def pull_dense(self) -> dict[str, F32]:
-        return dict(self._leader("pull").pull({}, dense=True).dense)
-
-    def push(self, push: Push) -> PushReceipt:
-        return self._leader("push").push(push)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         return Done(self._leader("pull").pull(fids, dense=dense))
