@@ -47,21 +47,21 @@ class TrainedModel:
     is_loaded: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelPlan:
     """The job settings that depend on the stored model: recipe, feature order, slots and shards."""
 
     examples: ExampleSpec
     make_model: Callable[[], Model]
     shards: tuple[ShardSpec, ...]
-    make_shards: Callable[[int], tuple[ShardSpec, ...]]
-    recipe: ModelRecipe
-    mode: TrainingMode
-    definition: Definition
+    make_shards: Callable[[int], tuple[ShardSpec, ...]] | None = None
+    recipe: ModelRecipe = field(default_factory=ModelRecipe)
+    mode: TrainingMode | None = None
+    definition: Definition | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
+@dataclass(frozen=True, kw_only=True)
+class Plan(ModelPlan):
     """Everything needed to run a job. A field is None if the job does not use or support it.
 
     make_model: Creates a model. Each thread needs its own.
@@ -78,10 +78,7 @@ class Plan:
     """
 
     name: str
-    examples: ExampleSpec
     source: Source
-    make_model: Callable[[], Model]
-    shards: tuple[ShardSpec, ...]
     train: TrainSection
     serve: ServingConfig
     store: StoreSection | None = None
@@ -96,14 +93,10 @@ class Plan:
     streams: Path | None = None
     actions: str = "actions"
     cluster: ClusterSection = field(default_factory=ClusterSection)
-    make_shards: Callable[[int], tuple[ShardSpec, ...]] | None = None
     fit_model: Callable[[TrainedModel], ModelPlan] | None = None
     open_source: Callable[[ExampleSpec], Source] | None = None
     follow_model: Callable[[ModelSource], FollowedModel] | None = None
-    definition: Definition | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
-    recipe: ModelRecipe = field(default_factory=ModelRecipe)
-    mode: TrainingMode | None = None
     warnings: tuple[str, ...] = ()
 
     @property
@@ -125,18 +118,8 @@ class Plan:
         before, now = (one.examples.optional_columns for one in (self, model))
         if self.open_source is not None and {*now} - {*before}:
             source = self.open_source(model.examples)
-        return replace(
-            self,
-            examples=model.examples,
-            source=source,
-            make_model=model.make_model,
-            shards=model.shards,
-            make_shards=model.make_shards,
-            recipe=model.recipe,
-            mode=model.mode,
-            definition=model.definition,
-            train=model.mode.applied_to(self.train),
-        )
+        train = model.mode.applied_to(self.train) if model.mode else self.train
+        return replace(self, **vars(model), source=source, train=train)
 
     def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:
         """Return the shard specs for another shard count. Raises SpecError or JobFileError if it is invalid."""

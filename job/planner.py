@@ -128,6 +128,7 @@ def resolve(
         is_local=spread is None,
     )
     model = fit_model(None)
+    assert model.mode is not None  # noqa: S101  # only a plan without a job file has none
     examples = model.examples
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
@@ -154,14 +155,10 @@ def resolve(
         )
 
     plan = Plan(
+        **vars(model),
         name=job.name,
-        examples=examples,
         source=source or open_all(examples),
         open_source=None if source else open_all,
-        make_model=model.make_model,
-        shards=model.shards,
-        recipe=model.recipe,
-        mode=model.mode,
         train=train,
         serve=serve,
         store=kept,
@@ -176,10 +173,8 @@ def resolve(
         open_join=None if settings.join is None else partial(open_join, job, workers=workers),
         open_topic=impressions_topic(job, errors),
         cluster=cluster,
-        make_shards=model.make_shards,
         fit_model=fit_model,
         follow_model=partial(_followed_model, host=job),
-        definition=model.definition,
         data_notes=partial(data_notes, job, examples, workers=workers),
     )
     if spread is not None:

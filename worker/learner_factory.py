@@ -6,11 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.model.models.recommender import Recommending
-from trilith.worker.alignment import (
-    MAX_WAIT_S,
-    AlignedLearner,
-    Alignment,
-)
+from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.delayed_labels import DelayedLabels
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard

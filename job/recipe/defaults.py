@@ -71,9 +71,8 @@ class Defaults:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return Decision(-self._shift)
         if self._model.adds_evidence:
-            return Decision(
-                0.0
-            )  # a moving offset would invalidate the evidence of earlier examples
+            # A moving offset would invalidate the evidence of earlier examples.
+            return Decision(0.0)
         if (given := self.job.settings.train.initial_bias) is not None:
             return Decision(given, "the job sets it", "train.initial_bias")
         was_fixed = stored is not None and stored.initial_bias.value is not None

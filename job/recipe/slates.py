@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _KEY = "slates"
 NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)
+# Stored recipes are compared with this decision, so its reason must keep its wording.
 _SINGLE_ROWS = Decision[Slates | None](None, "most of the first slates have one record", _KEY)
 # Fewer records may be alone in their slates by chance.
 _LEAST_RECORDS = 16
