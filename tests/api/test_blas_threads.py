@@ -5,7 +5,7 @@ from threadpoolctl import threadpool_info, threadpool_limits
 
 import trilith
 from trilith.api.blas_threads import one_blas_thread
-from trilith.worker.batch_loop import BatchLoop
+from trilith.worker.learner_factory import LearnerFactory
 
 EVENTS = [{"user": n % 7, "item": n % 11, "click": n % 2} for n in range(200)]
 MODELS = {
@@ -59,12 +59,12 @@ def test_only_a_recommender_serves_on_one_thread(kind, expected):
 @pytest.mark.system
 @pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
 def test_only_a_recommender_trains_on_one_thread(kind, expected, monkeypatch):
-    seen, learner = set(), BatchLoop.learner
+    seen, learner = set(), LearnerFactory.make_learner
 
     def observed(*arguments, **options):
         seen.add(threads())
         return learner(*arguments, **options)
 
-    monkeypatch.setattr(BatchLoop, "learner", observed)
+    monkeypatch.setattr(LearnerFactory, "make_learner", observed)
     job_of(kind).train(EVENTS)
     assert (seen, threads()) == ({expected}, 2)
