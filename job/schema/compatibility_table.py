@@ -255,7 +255,7 @@ IGNORED = {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",
     },
     "batch updates": {"tables.*.optimizer.gain_rate > 0": "it needs per-example updates"},
-    "recommender, regression, label delay, no timestamps, --cluster, Model.learn_one": {
+    "recommender, regression, label delay, no timestamps, --cluster": {
         "frozen baseline": "the frozen model needs a stream with timestamps and immediate binary labels, in one process",
     },
     "no timestamps": {"source.lateness, train.max_jump": f"events have no timestamps; {_ADD_TIME}"},
