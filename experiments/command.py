@@ -27,6 +27,7 @@ CLAIMS = {
     "river": "comparison with River on MovieLens 100K, in time order",
     "folds": "comparison with Surprise on random folds of MovieLens 100K",
     "nightly": "LightGBM and CatBoost with live statistics, retrained each night",
+    "delayed": "LightGBM on logs with delayed labels, and a backtest versus a real closed loop",
     "recommend": "top-10 recommendations versus popularity, item-to-item rules, ALS, EASE and SASRec",
     "bars": "the BARS protocol on the first records of Criteo and Avazu",
     "collisions": "collision-free versus hashed embeddings (Monolith, figure 7)",
