@@ -1,1 +1,1 @@
-"""Numba kernels for feature hashing, embeddings, interactions, layers and real-time statistics."""
+"""Numba kernels for feature hashing, embeddings, interactions, layers and statistics."""

@@ -1,4 +1,4 @@
-"""Kernels that read and update real-time count features, such as clicks per item, in stream order."""
+"""Kernels that read and update statistics, such as clicks per item, in stream order."""
 
 from __future__ import annotations
 
@@ -255,7 +255,7 @@ def _measure_slate(
     usual: F64,
     out: F32,
 ) -> None:
-    """Compute the count features of the items in a slate from earlier events only; see measure()."""
+    """Compute the statistics of the items in a slate from earlier events only; see measure()."""
     width = layout.width
     whole = places[0, begin] * width
     longest = _longest_not_full(rows, whole, layout)
@@ -324,7 +324,7 @@ def measure(
     usual: F64,
     out: F32,
 ) -> None:
-    """Compute each slate's real-time count features from earlier events, then count the slate's own events.
+    """Compute each slate's statistics from earlier events, then count the slate's own events.
 
     places: int64[keys, n], the row of each example's IDs, or -1. Key 0 is the global row of all examples.
     happened: uint8[outcomes, n]. parts: uint32[n * columns * PARTS], each example's numeric values.
@@ -402,7 +402,7 @@ def inputs_of_few(
     ordered: F32,
     out: F32,
 ) -> None:
-    """Compute the real-time count features of a request's candidates into the last columns of `out`."""
+    """Compute the statistics of a request's candidates into the last columns of `out`."""
     n = places.shape[1]
     _measure_slate(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
     within_slate(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

@@ -1,4 +1,4 @@
-"""Kernels that compare each item's count features with those of the other items shown with it."""
+"""Kernels that compare each item's statistics with those of the other items shown with it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _count_halves(values: F32, halves: F32) -> None:
 def within_slate(
     measured: F32, begin: Int, end: Int, inputs: I64, ordered: F32, out: F32, first: Int
 ) -> None:
-    """Convert the count features of one slate (items shown together) to model inputs; see within_slates()."""
+    """Convert the statistics of one slate (items shown together) to model inputs; see within_slates()."""
     size = end - begin
     for k in range(len(inputs)):
         m, context, column = inputs[k, 0], inputs[k, 1], first + k
@@ -105,7 +105,7 @@ def within_slate(
 @called_with(matrices="measured inputs out")
 @kernel
 def within_slates(measured: F32, slates: I64, inputs: I64, ordered: F32, out: F32) -> None:
-    """Turn count features into model inputs: unchanged, minus the slate mean, or ranked within the slate.
+    """Turn statistics into model inputs: unchanged, minus the slate mean, or ranked within the slate.
 
     measured: float32[m, n]. slates: int64[p + 1], slate offsets. ordered: float32[n], scratch.
     inputs: int64[k, 2], each input's feature index and transform. out: float32[n, any], whose last k columns
