@@ -6,6 +6,7 @@ numeric inputs -> input stages -> core -> base rate -> offset stages -> output s
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -93,7 +94,7 @@ class Pipeline:
             return model
         return cls(lambda _: model, PipelineSpec(FeatureLayout(()), initial_bias=0.0), ())
 
-    @property
+    @cached_property
     def is_layered(self) -> bool:
         """Whether the core supports forward_layered() and backward_layers()."""
         return isinstance(self.core, LayeredModel)
