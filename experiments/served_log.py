@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _US = 1_000_000
 # The log runs thousands of times faster than real time, so the client pauses at this interval of event time. It sends
 # the labels that have become known, and waits for the server's model.
-SYNC_EVERY_S = 1_800
+SYNC_EVERY_S = 900
 _TIMEOUT_S = 120.0
 
 
