@@ -110,6 +110,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
         table.add_row("duplicate records skipped", f"{found['repeated']:,}")
     if found["catalog_updates"]:
         table.add_row("catalog updates", f"{found['catalog_updates']:,}")
+    if "passes" in found:
+        table.add_row(f"passes ({found['passes']['reason']})", f"{found['passes']['made']:g}")
     if found["passed_over"]:
         table.add_row("records skipped", f"{found['passed_over']:,}")
     if found["batches_dropped"]:

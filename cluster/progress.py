@@ -27,7 +27,7 @@ class RunProgress:
     retimed: Examples whose event time was far ahead and was replaced by their neighbors'.
     repeated: Duplicates that were skipped. passed_over: Records skipped by request or as non-events
         (deletes).
-    catalog_updates: Records that only changed the attributes of an ID.
+    catalog_updates: Records that only changed the attributes of an ID. passes: See PassProgress.facts().
     window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
     staleness_*: Seconds from reading an example to serving its update, over recent model updates.
     saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
@@ -78,6 +78,7 @@ class RunProgress:
     loop: Mapping[str, float | None] = field(default_factory=dict)
     loop_problem: LoopProblem | None = None
     recipe: Mapping[str, object] = field(default_factory=dict)
+    passes: Mapping[str, object] | None = None
 
     @property
     def finished(self) -> bool:

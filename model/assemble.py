@@ -253,6 +253,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         exact=None if batch.exact is None else batch.exact[rows],
         served=None if batch.served is None else batch.served[rows],
         hashes=None if batch.hashes is None else batch.hashes[rows],
+        repeats=None if batch.repeats is None else batch.repeats[rows],
     )
 
 

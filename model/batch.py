@@ -130,6 +130,7 @@ class Batch:
     ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
+    repeats: A mask of the examples that were trained on before, if any. They update no output stage.
     """
 
     size: int
@@ -146,6 +147,7 @@ class Batch:
     ranks: I64 | None = None
     served: F32 | None = None
     hashes: U64 | None = None
+    repeats: Bool | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
@@ -177,6 +179,7 @@ class Batch:
             None if self.exact is None else self.exact[rows],
             served=None if self.served is None else self.served[rows],
             hashes=None if self.hashes is None else self.hashes[rows],
+            repeats=None if self.repeats is None else self.repeats[rows],
         )
 
 

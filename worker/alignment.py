@@ -93,6 +93,11 @@ class Alignment:
                     return False
         return True
 
+    def keep_alive(self) -> None:
+        """Make the other workers keep waiting for this one, which has not asked for a window yet."""
+        if not self._is_recent():
+            self._report(Report(self._reader, "read"), 0.0)
+
     def idle(self) -> None:
         """Let the other workers proceed, because this worker's live stream is idle."""
         self._is_live = True

@@ -52,7 +52,7 @@ class AssignedStream:
 
     Metrics start at zero, and records counted before the assignment are not counted again. `event_ts_us` is
     the latest event time trained on, `batches` is the number of batches recorded, and `states` holds each
-    shard's stream offsets as read by take_up().
+    shard's stream offsets as read by take_up(). `reached` holds the offsets that all shards have applied.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class AssignedStream:
         self.event_ts_us = 0
         self.batches = 0
         self.states: Sequence[Positions] = ()
+        self.reached: Positions = {}
         self.ledger = Ledger(
             new_metrics(metrics),
             quarantine,
@@ -151,8 +152,8 @@ class AssignedStream:
         _fence(shards, self._names(), self.assignment.generation, suspects)  # 1
         client = RoutingClient(shards)
         self.states = client.all_positions()  # 2
-        newest, lowest = self._newest(), oldest(self.states)
-        self.uneven = {name: at for name, at in newest.items() if at > lowest[name]}
+        newest, self.reached = self._newest(), oldest(self.states)
+        self.uneven = {name: at for name, at in newest.items() if at > self.reached[name]}
         self._settle_doubts()
         self._is_settled = True
         if self._frozen is not None:
@@ -174,7 +175,8 @@ class AssignedStream:
             self.ledger.account(*_uncounted(prepared, learned, self.ledger.positions))
             self.event_ts_us = max(self.event_ts_us, int(prepared.batch.event_ts_us.max(initial=0)))
             self.batches += 1
-            for span in spans if self.uneven else ():
+            for span in spans:
+                self.reached[span.partition] = max(span.end, self.reached.get(span.partition, 0))
                 if span.end >= self.uneven.get(span.partition, span.end + 1):
                     del self.uneven[span.partition]
 
@@ -202,9 +204,8 @@ class AssignedStream:
 
     def _settle_doubts(self) -> None:
         """Record the unacknowledged pushes that, according to the shards' offsets, were applied after all."""
-        lowest = oldest(self.states)
         for spans, outcome in list(self._doubts.items()):
-            if all(span.end <= lowest.get(span.partition, 0) for span in spans):
+            if all(span.end <= self.reached.get(span.partition, 0) for span in spans):
                 self.account([outcome])
 
 

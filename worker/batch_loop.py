@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.alignment import Membership
 from trilith.ps.handle import AligningShard
 from trilith.ps.kernels.counters import TICK_S
 from trilith.ps.stream import stage_of
-from trilith.worker.alignment import (
-    MAX_DRIFT_S,
-    Alignment,
-    LeftBehindError,
-)
+from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
+from trilith.worker.early_stopping import EarlyStopping
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ class OpenStream(Protocol):
         only_uneven: bool,
         is_over: Callable[[], bool],
         windows: Windows | None,
+        until: Positions | None,
         /,
     ) -> Passes:
         """Open the partitions, and return an iterator of batches for each pass over the data.
@@ -57,6 +58,7 @@ class OpenStream(Protocol):
         only_uneven: Read only the records that some shards have applied and others have not.
         is_over: Returns whether to end a live stream.
         windows: Aligns the stream with the streams of other workers, if there are any.
+        until: The offsets at which to end, by the partitions' names in each pass.
         """
         ...
 
@@ -100,6 +102,55 @@ class BatchLoop:
         earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
         only_uneven: Train only on the records that some shards have applied and others have not.
         """
+        own, learn = stream.assignment, partial(self._learn, stream, client)
+        is_live = all((stage := stage_of(name)) and stage[0] == "live" for name in own.partitions)
+        if is_live or not self._settings.stops_early:
+            return learn(interruption, only_uneven=only_uneven)
+        stopping = EarlyStopping(stream, client, self._settings.passes)
+        stopping.catch_up()
+        try:
+            if not only_uneven and not self._scan(stream, client, stopping, interruption):
+                return False
+        except SourceError:
+            return learn(interruption)  # trains on the readable records, and raises the error again
+        if only_uneven or not (until := stopping.hold_out()):
+            return learn(interruption, only_uneven=only_uneven)
+        is_over = partial(stopping.is_over, partial(self.learners.loss_of, client))
+        has_ended = learn(lambda: interruption() or ("land" if is_over() else None), until)
+        if interruption() or not (is_over() or has_ended):
+            return False
+        return learn(interruption, stopping.finish())
+
+    def _scan(
+        self,
+        stream: AssignedStream,
+        client: RoutingClient,
+        stopping: EarlyStopping,
+        interruption: Callable[[], Interruption | None],
+    ) -> bool:
+        """Read the rest of the first pass to find its last batches. Return False if interrupted."""
+        own = stream.assignment
+        alignment = self._alignment(own, client, lambda: False)
+        arguments = own.partitions, stream.states, own.skips, False, lambda: False, None, None
+        with Prefetcher(next(self._open_stream(*arguments))[1]) as ahead, suppress(StopIteration):
+            while interruption() is None:
+                if (prepared := ahead.next_within(_QUIET_S)) is not IDLE:
+                    stopping.add(prepared)
+                    self._stages.moved()
+                    if alignment is not None:
+                        alignment.keep_alive()
+            return False
+        return True
+
+    def _learn(
+        self,
+        stream: AssignedStream,
+        client: RoutingClient,
+        interruption: Callable[[], Interruption | None],
+        until: Positions | None = None,
+        *,
+        only_uneven: bool = False,
+    ) -> bool:
         own, is_left = stream.assignment, threading.Event()
 
         def is_over() -> bool:
@@ -109,7 +160,7 @@ class BatchLoop:
 
         alignment = None if only_uneven else self._alignment(own, client, is_over)
         passes = self._open_stream(  # 3
-            own.partitions, stream.states, own.skips, only_uneven, is_over, alignment
+            own.partitions, stream.states, own.skips, only_uneven, is_over, alignment, until
         )
         for number, batches in passes:
             # Validate on the first pass only. Later passes would inflate the metrics.
@@ -133,6 +184,8 @@ class BatchLoop:
             is_left.clear()
         if only_uneven:
             return False
+        if until and own.partitions[0] in until:
+            return True  # the held-out records follow
         if alignment is not None:
             alignment.finish()
         stream.ledger.check_usable(has_ended=True)

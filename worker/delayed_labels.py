@@ -11,11 +11,11 @@ import numpy as np
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.model.assemble import select
-from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.worker.served_values import ServedValues
+from trilith.worker.step import predicted
 from trilith.worker.waiting_folder import SEGMENT_RECORDS
 
 if TYPE_CHECKING:
@@ -89,11 +89,7 @@ class DelayedLabels:
         batch, records = replace(select(enriched, shown), labels=None), records[shown]
         predictions = np.empty(0, np.float32)
         if batch.size:
-            lookups = self._lookups.build(batch)
-            fids = {table: lookup.fids for table, lookup in lookups.items()}
-            pulled = self._client.begin_pull(fids, dense=True).result()
-            logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
-            predictions = self._loss.predictions(logits)
+            predictions = predicted(self._model, self._client, self._lookups, batch)
         batch = replace(batch, served=predictions)
         for span, rows in _by_partition(arrivals, labels=False):
             own = np.flatnonzero(np.isin(records, rows))

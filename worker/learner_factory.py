@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
+
+from trilith.model.features.enricher import Enrichment, Examples
+from trilith.model.lookup import LookupBuilder
 from trilith.model.models.recommender import Recommending
 from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.delayed_labels import DelayedLabels
@@ -16,7 +20,7 @@ from trilith.worker.learners import BatchLearner, flattened, with_lookups, witho
 from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.recommender_learner import RecommenderLearner
 from trilith.worker.retrieval_sampler import RetrievalSampler
-from trilith.worker.step import Compensation
+from trilith.worker.step import Compensation, labels_of, predicted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -60,6 +64,7 @@ class WorkerSettings:
     prefetch_batches: int = 2
     staleness: int = 0
     passes: int = 1
+    stops_early: bool = False
     beat_s: float = BEAT_S
     state_every_s: float = 0.5
     lateness_us: int | None = None
@@ -119,6 +124,24 @@ class LearnerFactory:
         if not learner.needs_lookups:
             return flattened(batches, self._layout)
         return with_lookups(batches, self._layout, flat=self._is_by_example)
+
+    def loss_of(self, client: RoutingClient, batches: Iterable[Prepared]) -> float:
+        """Return the served model's log loss or squared error, or their geometric mean over several labels."""
+        spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
+        of_numbers, total = [one for _, one in spec.heads] or spec.of_numbers, np.zeros(1)
+        for one in (one for one in batches if one.batch.size):
+            examples = Examples.for_training(one.batch, one.records.slate_starts, lookups=lookups)
+            Enrichment(self._settings.enrichers).run(examples, client.pull)
+            found = predicted(self._model, client, lookups, examples.enriched())
+            labels = labels_of(one.batch)
+            likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
+            losses = np.where(
+                of_numbers, np.square(found - labels, dtype=float), -np.log(likelihoods)
+            )
+            losses[np.isnan(found + labels)] = 0
+            counts = one.batch.example_counts(labels)
+            total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
+        return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
     def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model

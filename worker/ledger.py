@@ -14,7 +14,7 @@ from trilith.model.assemble import select
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import columns_of
 from trilith.worker.quarantine import QuarantineState
-from trilith.worker.state import WorkerState
+from trilith.worker.state import COUNTS, PassProgress, WorkerState
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.reader import LOST
 from trilith.worker.usability import Usability
@@ -46,6 +46,7 @@ SPOILER = "its numbers are too large for this model, and would spoil the gradien
 
 # How many predictions are scored in one call. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _SCORED_TOGETHER = 8_192
+_SAVED = (*COUNTS, "event_ts_us", "passes")
 
 
 class Ledger:
@@ -79,10 +80,9 @@ class Ledger:
         self._uncounted_rows = 0
         self.quarantine = quarantine
         self.validating = True
-        self.examples = 0
-        self.batches_dropped = 0
-        self.positions_skipped = 0
+        self.examples = self.batches_dropped = self.positions_skipped = 0
         self.positions: Positions = {}
+        self.passes: PassProgress | None = None
         self.event_ts_us = self.late = self.retimed = self.repeated = self.catalog_updates = 0
         self._max_unusable = max_unusable
         self._usability = Usability(max_unusable)
@@ -122,14 +122,7 @@ class Ledger:
             metrics=self.metrics.to_dict(),
             quarantine=self.quarantine.state,
             positions=dict(self.positions),
-            examples=self.examples,
-            batches_dropped=self.batches_dropped,
-            positions_skipped=self.positions_skipped,
-            event_ts_us=self.event_ts_us,
-            late=self.late,
-            retimed=self.retimed,
-            repeated=self.repeated,
-            catalog_updates=self.catalog_updates,
+            **{name: getattr(self, name) for name in _SAVED},
         )
 
     def restore(self, state: WorkerState) -> None:
@@ -139,12 +132,8 @@ class Ledger:
         """
         self.quarantine.restore(state.quarantine)
         self.positions = dict(state.positions)
-        self.examples = state.examples
-        self.batches_dropped = state.batches_dropped
-        self.positions_skipped = state.positions_skipped
-        self.event_ts_us, self.late = state.event_ts_us, state.late
-        self.retimed, self.repeated = state.retimed, state.repeated
-        self.catalog_updates = state.catalog_updates
+        for name in _SAVED:
+            setattr(self, name, getattr(state, name))
         # Unreadable metrics are reset too.
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
@@ -156,6 +145,7 @@ class Ledger:
         self.late = self.retimed = self.repeated = self.catalog_updates = 0
         self.positions = {} if state is None else dict(state.positions)
         self.event_ts_us = 0 if state is None else state.event_ts_us
+        self.passes = None if state is None else state.passes
         counted = QuarantineState() if state is None else state.quarantine
         self.quarantine.restore(
             replace(counted, records=0, dropped_batches=0, dropped_positions=0, reasons={})

@@ -9,7 +9,7 @@ from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.quarantine import QuarantineState, bounded
-from trilith.worker.state import WorkerState
+from trilith.worker.state import COUNTS, WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -27,14 +27,9 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         metrics=_metrics([state.metrics for state in states]),
         quarantine=_quarantine([state.quarantine for state in states]),
         positions=_furthest(state.positions for state in states),
-        examples=sum(state.examples for state in states),
-        batches_dropped=sum(state.batches_dropped for state in states),
-        positions_skipped=sum(state.positions_skipped for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
-        late=sum(state.late for state in states),
-        retimed=sum(state.retimed for state in states),
-        repeated=sum(state.repeated for state in states),
-        catalog_updates=sum(state.catalog_updates for state in states),
+        **{name: sum(getattr(state, name) for state in states) for name in COUNTS},
+        passes=max((state.passes for state in states if state.passes), default=None),
     )
 
 

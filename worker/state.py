@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 import zlib
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
@@ -27,6 +27,34 @@ _HEADER = struct.Struct("<BQ")
 _MOST_BYTES = 64 << 20
 # Level 6 is 2 to 6% smaller but takes at least twice as long.
 _LEVEL = 1
+# The counts that add up over workers. The rare ones are saved only if they are not zero.
+_RARE = ("repeated", "catalog_updates")
+COUNTS = ("examples", "batches_dropped", "positions_skipped", "late", "retimed", *_RARE)
+
+
+class PassProgress(NamedTuple):
+    """A worker's early stopping (worker.early_stopping). Progress on later data compares as greater.
+
+    stream_end: The sum of the first pass's final offsets. partition: The worker's first partition.
+    records: The new records, including `held_out`. made, best_at: The passes at the last check, and the best.
+    """
+
+    stream_end: int
+    partition: str
+    passes: int
+    records: int
+    held_out: int = 0
+    made: float = 0.0
+    best_at: float = 1.0
+    best_loss: float = float("inf")
+    has_stopped: bool = False
+
+    def facts(self) -> dict[str, Any]:
+        """Return the number of passes and its reason, as JSON-compatible values."""
+        if not self.held_out:
+            return {"made": self.passes, "reason": "too few new records to stop early"}
+        reason = f"the loss on {self.held_out:,} held-out records was lowest at {self.best_at:.1f}"
+        return {"made": round(self.made, 1), "reason": reason}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +77,7 @@ class WorkerState:
     retimed: int = 0
     repeated: int = 0
     catalog_updates: int = 0
+    passes: PassProgress | None = None
 
     def encode(self) -> bytes:
         """Serialize the state. Raises WorkerStateError if it is too large."""
@@ -63,9 +92,7 @@ class WorkerState:
                 "event_ts_us": self.event_ts_us,
                 "late": self.late,
                 "retimed": self.retimed,
-                # Omitted if zero, so that jobs without deduplication keep the same bytes.
-                **({"repeated": self.repeated} if self.repeated else {}),
-                **({"catalog_updates": self.catalog_updates} if self.catalog_updates else {}),
+                **{name: one for name in (*_RARE, "passes") if (one := getattr(self, name))},
             }
         )
         if len(plain) > _MOST_BYTES:
@@ -84,15 +111,9 @@ class WorkerState:
                 metrics=dict(found["metrics"]),
                 quarantine=_quarantine(found["quarantine"]),
                 positions=_counts(found["positions"]),
-                examples=int(found["examples"]),
-                batches_dropped=int(found["batches_dropped"]),
-                positions_skipped=int(found["positions_skipped"]),
-                # Missing in states of older versions.
-                event_ts_us=int(found.get("event_ts_us", 0)),
-                late=int(found.get("late", 0)),
-                retimed=int(found.get("retimed", 0)),
-                repeated=int(found.get("repeated", 0)),
-                catalog_updates=int(found.get("catalog_updates", 0)),
+                # States of older versions lack some of these.
+                **{name: int(found.get(name, 0)) for name in (*COUNTS, "event_ts_us")},
+                passes=PassProgress(*found["passes"]) if "passes" in found else None,
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error

@@ -24,8 +24,10 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch, Lookup
+    from trilith.model.lookup import LookupBuilder
     from trilith.model.loss import Loss
     from trilith.model.model import Model
+    from trilith.ps.client import RoutingClient
     from trilith.ps.messages import Pulled
     from trilith.ps.stream import Spans
     from trilith.worker.metrics.retrieval import RetrievalSample
@@ -247,6 +249,15 @@ def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> Train
         spoilers=left_out,
         metrics_unit=metrics_unit,
     )
+
+
+def predicted(model: Model, client: RoutingClient, builder: LookupBuilder, batch: Batch) -> F32:
+    """Return the predictions that the shards' current weights would serve for a non-empty batch."""
+    lookups = builder.build(batch)
+    fids = {table: lookup.fids for table, lookup in lookups.items()}
+    pulled = client.begin_pull(fids, dense=True).result()
+    inputs = Inputs(replace(batch, labels=None), lookups, pulled.rows, pulled.dense)
+    return Pipeline.of(model).loss.predictions(model.forward(inputs))
 
 
 def names_of(batch: Batch) -> dict[str, StateUpdate]:

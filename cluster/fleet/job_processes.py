@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.ingest.stream.events import ReadFailures
+from trilith.ingest.sources.staged import staged
+from trilith.ingest.stream.events import ReadFailures, live
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
 from trilith.model.retrieval_logs import retrieval_logs
@@ -82,6 +83,8 @@ def make_worker(
 def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) -> WorkerSettings:
     """Return the settings of worker `number` of `workers`."""
     train = plan.train
+    can_stop = train.early_stopping and train.passes > 1 and train.predicts
+    is_finite = live(plan.source) is None or staged(plan.source) is not None
     return WorkerSettings(
         metrics=train.metrics,
         quarantine=_own_file(train.quarantine, number, workers),
@@ -89,6 +92,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         prefetch_batches=train.prefetch_batches * batches_at_once(train.batch_size),
         staleness=staleness,
         passes=train.passes,
+        stops_early=can_stop and is_finite and train.delay is None,
         beat_s=beat_s(workers),
         max_unusable=train.max_unusable,
         # The guard is needed only if there are replicas.

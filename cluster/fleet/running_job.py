@@ -275,6 +275,7 @@ class RunningJob:
             retimed=0 if stream is None else stream.retimed,
             repeated=0 if stream is None else stream.repeated,
             catalog_updates=0 if stream is None else stream.catalog_updates,
+            passes=stream.passes.facts() if stream and stream.passes else None,
             passed_over=0 if stream is None else stream.positions_skipped,
             quarantined={} if stream is None else dict(stream.quarantine.reasons),
             store=None if store is None else store.state,

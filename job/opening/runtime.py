@@ -79,8 +79,10 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     stages, source = job.settings.stages, job.settings.source
     share: Any = train.replay
     sources = {"history": stages and stages.history, "live": source}
+    is_endless = not (stages or train.max_examples or getattr(source, "records", True))
     return replace(
         train,
+        early_stopping=train.early_stopping and not is_endless,
         padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
         predicts=job.settings.model.predicts,
         compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,

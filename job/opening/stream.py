@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -65,6 +65,7 @@ def open_stream(
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
     windows: Windows | None = None,
+    until: Positions | None = None,
     *,
     unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
@@ -73,14 +74,7 @@ def open_stream(
         unread.begin()
     _, stage = source_of(plan.source, partitions)
     for number, stream in passes(
-        plan,
-        partitions,
-        states,
-        skips,
-        only_uneven=only_uneven,
-        is_over=is_over,
-        windows=windows,
-        unread=unread,
+        plan, partitions, states, skips, only_uneven, is_over, windows, until, unread
     ):
         size_at = batch_sizes(plan.train, len(states)) if _splits_freely(plan, stage) else None
         delay = None if number else plan.train.delay
@@ -93,6 +87,8 @@ def open_stream(
         if plan.train.replay is not None:
             earlier = partial(_examples, plan, clock, skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
+        if number:
+            prepared = (one.repeated_from(0) for one in prepared)
         yield number, _as_old(prepared) if stage == "history" else prepared
 
 
@@ -101,10 +97,10 @@ def passes(
     partitions: Sequence[str],
     states: Sequence[Positions],
     skips: Skips,
-    *,
     only_uneven: bool = False,
     is_over: Callable[[], bool] = lambda: False,
     windows: Windows | None = None,
+    until: Positions | None = None,
     unread: ReadFailures | None = None,
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield each pass over the source as (pass number, batches that are not yet trained on).
@@ -124,6 +120,8 @@ def passes(
     resume(plan.source, positions_in_all_passes(at, plan.train.passes), None)
     if plan.train.delay is None:
         _check_none_wait(plan, partitions, at)
+    # Held-out records (ADR 0122) come last, so their reader waits for the other workers' extra passes.
+    is_held_out = any(at.get(name_in_pass(name, 1), 0) > at.get(name, 0) for name in partitions)
     for number in range(1 if stage == "live" else plan.train.passes):
         reader = _reader(
             plan,
@@ -134,6 +132,8 @@ def passes(
             unread,
             windows,
             stage=stage,
+            until=until,
+            pass_number=plan.train.passes if is_held_out and not number else number,
         )
         place = sum(offset for name, offset in at.items() if pass_of(name) == number)
         stream = reader.read(
@@ -157,6 +157,7 @@ def _reader(
     *,
     stage: Stage | None = None,
     keeps_slates: bool = True,
+    **options: Any,
 ) -> StreamReader:
     train, explode, features = plan.train, plan.examples.explode, plan.examples.features
     batch_size = size_at(0)
@@ -182,7 +183,7 @@ def _reader(
         slate_keys=partial(_slate_keys, plan) if keeps_slates and features.slate_columns else None,
         size_at=size_at,
         windows=windows,
-        pass_number=number,
+        **options,
     )
 
 

@@ -315,8 +315,9 @@ LIMITED = {
         "backtest": "only the first label is scored",
     },
     "stages": {"compare or tune, backtest": "only stages.history is read, not the live stream"},
+    "label delay, compare or tune": {"train.passes > 1": "these passes do not stop early"},
     "backtest": {
-        "train.passes > 1": "the online model trains in one pass",
+        "train.passes > 1": "the online model trains in one pass, and retraining does not stop early",
         "train.replay": "only the online model replays examples",
     },
     "host with Predict": {

@@ -191,7 +191,7 @@ class StagesSection(PydanticSection):
         default=None,
     )
     passes: int = key(
-        "Number of passes over the history. Only the first pass counts toward metrics.",
+        "Maximum number of passes over the history. Only the first pass counts toward metrics.",
         2,
         ge=1,
         le=10_000,

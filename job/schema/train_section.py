@@ -59,11 +59,16 @@ class TrainSection:
         default=None,
     )
     passes: int = key(
-        "Number of passes over the stream. Metrics cover only the first pass.",
+        "Maximum number of passes over the stream. Metrics cover only the first pass.",
         3,
         ge=1,
         le=10_000,
         default=1,
+    )
+    early_stopping: bool = key(
+        "Whether extra passes end when the loss on the last records rises. These are trained on at the end.",
+        False,
+        default=True,
     )
     replay: Annotated[
         ReplaySpec | None, written_as(Annotated[float, bounded(gt=0, le=0.5)] | None)

@@ -84,11 +84,12 @@ class Stream:
         only_uneven: bool,
         is_over: Callable[[], bool],
         windows: Windows | None,
+        until: Positions | None,
     ) -> Passes:
         """Open the stream with the product's reader, slowed to this stream's pace."""
         clock = self._scheduler
         for number, batches in open_stream(
-            plan, clock, partitions, states, skips, only_uneven, is_over, windows
+            plan, clock, partitions, states, skips, only_uneven, is_over, windows, until
         ):
             yield number, self._paced(batches, is_over)
 

@@ -144,6 +144,7 @@ def opened(
         only_uneven: bool,
         is_over: Callable[[], bool],
         windows: Windows | None,
+        until: Positions | None = None,
     ) -> Passes:
         for number in range(passes):
             reader = StreamReader(
@@ -152,6 +153,7 @@ def opened(
                 columns=examples.columns,
                 batch_size=batch_size,
                 is_over=is_over,
+                until=until,
                 windows=windows,
                 pass_number=number,
             )

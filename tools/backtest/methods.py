@@ -10,14 +10,13 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.model.assemble import select
-from trilith.model.batch import Inputs
 from trilith.model.lookup import LookupBuilder
-from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard import Shard
 from trilith.tools.backtest.replay import first_label
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stages import Stages
+from trilith.worker.step import predicted
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import Prepared
 
@@ -92,17 +91,13 @@ class WarmStart:
 
     def retrain(self, known: I64) -> None:
         # As in any batch job, the order is random. In time order, the model would fit the last minutes.
-        for _ in range(self._plan.train.passes):
-            self._train(self._random.permutation(known[self._known :]))
+        for number in range(self._plan.train.passes):
+            self._train(self._random.permutation(known[self._known :]), is_repeat=number > 0)
         self._known = len(known)
 
     def predict(self, rows: I64) -> F32:
         batch = select(replace(self._log.examples, labels=None, weights=None, sampling=None), rows)
-        lookups = self._lookups.build(batch)
-        fids = {table: lookup.fids for table, lookup in lookups.items()}
-        pulled = self._client.begin_pull(fids, dense=True).result()
-        logits = self._model.forward(Inputs(batch, lookups, pulled.rows, pulled.dense))
-        return first_label(Pipeline.of(self._model).loss.predictions(logits))
+        return first_label(predicted(self._model, self._client, self._lookups, batch))
 
     def _reset(self) -> None:
         """Start with new weights. The examples already have their statistics, so the learner adds none."""
@@ -116,8 +111,9 @@ class WarmStart:
         self._learner = self._learners.make_learner(self._client)
         self._known = self._offset = 0
 
-    def _train(self, rows: I64) -> None:
-        for ready in self._learners.readied(self._batches(rows), self._learner):
+    def _train(self, rows: I64, *, is_repeat: bool) -> None:
+        batches = (one.repeated_from(0) if is_repeat else one for one in self._batches(rows))
+        for ready in self._learners.readied(batches, self._learner):
             self._learner.offer(ready)
             self._learner.advance()
             self._learner.collect()

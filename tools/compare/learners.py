@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -126,7 +127,7 @@ class _Learner:
         self._error: Exception | None = None
         self._progress: RunProgress | None = None
         self._run = LocalRun(
-            plan,
+            replace(plan, train=replace(plan.train, early_stopping=False)),
             clock=clock,
             serve=False,
             on_batch=self._count,

@@ -129,6 +129,7 @@ class SharedBatches:
         only_uneven: bool,
         is_over: Callable[[], bool],
         windows: Windows | None,
+        until: Positions | None = None,
     ) -> Passes:
         has_begun = any(at for each in states for at in each.values())
         with self._opening:
@@ -139,7 +140,7 @@ class SharedBatches:
             return self._passes(follower, is_over)
         self._shared.leave(follower)
         return open_stream(
-            self._plan, self._clock, partitions, states, skips, only_uneven, is_over, windows
+            self._plan, self._clock, partitions, states, skips, only_uneven, is_over, windows, until
         )
 
     def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:

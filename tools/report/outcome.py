@@ -56,6 +56,7 @@ def outcome(
         "retimed": progress.retimed,
         "repeated": progress.repeated,
         "catalog_updates": progress.catalog_updates,
+        **({"passes": progress.passes} if progress.passes else {}),
         "passed_over": progress.passed_over,
         "quarantined": sum(progress.quarantined.values()),
         "event_ts_us": progress.event_ts_us,

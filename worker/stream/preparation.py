@@ -133,6 +133,14 @@ class Prepared:
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
 
+    def repeated_from(self, first: int) -> Prepared:
+        """Mark the examples from row `first` on as trained on before, so that they are not counted again."""
+        rows, seen = np.arange(self.batch.size), self.seen if first else None
+        if seen is not None:
+            learned = rows[:first] if seen.learned is None else seen.learned
+            seen = seen._replace(learned=np.append(learned, np.full_like(rows[first:], -1)))
+        return replace(self, batch=replace(self.batch, repeats=rows >= first), seen=seen)
+
     @property
     def slates(self) -> I64 | None:
         """Each example's slate number, or None if each example is its own slate."""

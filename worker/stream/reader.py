@@ -65,7 +65,7 @@ class StreamReader:
     sizes, at_once, size_at: See worker.stream.batching. For `on_broken`, see worker.stream.merge.merged.
     is_over: Returns whether to end a live stream. It is polled while the stream is idle.
     slate_keys: Identifies slates, which no batch splits. If None, each record is a slate.
-    windows: Keeps the stream aligned with other workers in event time.
+    windows: Keeps the stream aligned with other workers in event time. until: Offsets at which partitions end.
     """
 
     _most_open = MOST_OPEN
@@ -89,8 +89,9 @@ class StreamReader:
         windows: Windows | None = None,
         pass_number: int = 0,
         clock: Clock | None = None,
+        until: Positions | None = None,
     ) -> None:
-        self._source = source
+        self._source, self._until = source, until or {}
         self._event_time = event_time
         self._columns = tuple(columns)
         self._batch_size = batch_size
@@ -174,7 +175,8 @@ class StreamReader:
         failures: list[SourceError],
     ) -> Generator[MicroBatch]:
         """Yield batches from the partition offsets `begins` up to `limits`, or to the end if that is None."""
-        names = [name for name in begins if limits is None or begins[name] < limits[name]]
+        ends = self._until if limits is None else limits
+        names = [name for name in begins if name not in ends or begins[name] < ends[name]]
         # Start times matter only for unread partitions, and only if there are several partitions.
         earliest = self._begins([name for name in names if not begins[name] and len(names) > 1])
         feeds = [
@@ -182,7 +184,7 @@ class StreamReader:
                 name,
                 begins[name],
                 earliest.get(name, BEFORE_ALL),
-                partial(self._timed, name, limit=None if limits is None else limits[name]),
+                partial(self._timed, name, limit=ends.get(name)),
             )
             for name in names
         ]

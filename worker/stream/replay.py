@@ -85,7 +85,7 @@ def with_replays(
                 continue
             batch = concatenated([prepared.batch, *earlier])
             count = batch.size - prepared.batch.size
-            yield replace(prepared, batch=batch, replayed=count)
+            yield replace(prepared, batch=batch, replayed=count).repeated_from(prepared.batch.size)
     finally:
         close_stream(stream)
 

@@ -207,6 +207,7 @@ class InlineEngine:
             retimed=ledger.retimed,
             repeated=ledger.repeated,
             catalog_updates=ledger.catalog_updates,
+            passes=ledger.passes.facts() if ledger.passes else None,
             passed_over=ledger.positions_skipped,
             quarantined=ledger.quarantine.reasons,
             state="finished",
@@ -221,6 +222,9 @@ class InlineEngine:
         plan = replace(self.plan, source=reading.source, train=train)
         for number, batches in open_stream(plan, self.clock, *arguments):
             if reading.checks_first and not number:
+                self._reading = replace(
+                    reading, checks_first=False
+                )  # early stopping opens it again
                 kept = self._checked(batches)
                 again = open_stream(plan, self.clock, *arguments)
                 batches = next(again)[1] if kept is None else iter(kept)

@@ -1,0 +1,144 @@
+"""Extra passes stop early, lose no example, and count no example twice."""
+
+import threading
+from collections import Counter
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import yaml
+
+from trilith import Model
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.ps.shard import Shard
+
+pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+ROWS, FIRST_S = 6_000, 1_700_000_000
+FEATURES = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
+
+
+def clicks(rows=ROWS, first=0):
+    """Return slates of three records whose labels are noise, so that extra passes can only overfit."""
+    random, numbers = np.random.default_rng(first), np.arange(first, first + rows)
+    user, item = random.integers(1_000, size=(2, rows))
+    columns = {"user": user, "item": item, "y": random.integers(2, size=rows)}
+    return pa.table({**columns, "ts": FIRST_S + numbers, "request": numbers // 3})
+
+
+def model(**keys):
+    return Model("fm", label="y", features=FEATURES, **keys)
+
+
+def run(folder, stop_at=None, train=None, **keys):
+    """Train a job on two files. Return its progress, its digest, and how often it trained on each record."""
+    for part in range(2):
+        rows = clicks().filter(np.arange(ROWS) // 3 % 2 == part)
+        pq.write_table(rows, folder / f"past-{part}.parquet")
+    job = {
+        "job": "passes",
+        "source": {"format": "parquet", "path": "past-*.parquet"},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "y"},
+        "features": FEATURES,
+        "model": {"kind": "fm"},
+        "train": {"passes": 9, "batch_size": 200, **(train or {})},
+        "admin": None,
+    }
+    (folder / "job.yaml").write_text(yaml.safe_dump(job | keys))
+    stop, trained = threading.Event(), []
+
+    def observe(_, batch, __):
+        trained.extend((batch.event_ts_us // 10**6 - FIRST_S).tolist())
+        if stop_at and len(trained) >= stop_at:
+            stop.set()
+
+    plan = resolve(load_job(folder / "job.yaml"))
+    with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=observe) as local:
+        return local.run(stop), local.digest(), Counter(trained)
+
+
+def test_passes_that_overfit_stop_early_unless_that_is_turned_off():
+    new = clicks(first=ROWS)
+    stopped, whole = (model(passes=9, early_stopping=one).fit(clicks()) for one in (True, False))
+    errors = [np.mean((one.predict(new) - new["y"].to_numpy()) ** 2) for one in (stopped, whole)]
+    assert errors[0] < errors[1]
+    assert stopped.metrics["passes"]["made"] < 3
+    assert whole.metrics["examples"] == 9 * ROWS
+
+
+@pytest.mark.parametrize("loss", ["logistic", "squared"])
+def test_passes_that_help_continue(loss):
+    table = clicks().set_column(2, "y", [clicks()["user"].to_numpy() % 2])
+    assert model(passes=3, loss=loss).fit(table).metrics["passes"]["made"] == 3
+
+
+def test_a_small_table_keeps_all_passes():
+    metrics = model(passes=4).fit(clicks(2_000)).metrics
+    assert metrics["examples"] == 8_000
+    assert metrics["passes"] == {"made": 4, "reason": "too few new records to stop early"}
+
+
+@pytest.mark.parametrize("train", [{}, {"workers": 2, "shards": 2}])
+def test_the_last_slates_are_trained_on_once(tmp_path, train):
+    progress, _, counts = run(tmp_path, train=train, slates={"column": "request"})
+    slates = np.array([counts[n] for n in range(ROWS)]).reshape(-1, 3)
+    assert (slates == slates[:, :1]).all()
+    assert slates.min() == slates[-200:].max() == 1 < slates.max() < 5
+    assert (progress.examples, progress.late, progress.passed_over) == (slates.sum(), 0, 0)
+
+
+def test_restarts_change_neither_the_decision_nor_the_model(tmp_path):
+    whole, digest, _ = run(tmp_path)
+    done = 0
+    # Stop in the first pass, in the second pass, and within the held-out records.
+    for examples in (3_000, 6_000, whole.examples - 400):
+        done = run(tmp_path, examples - done, store={"url": "store"})[0].examples
+        assert done < whole.examples
+    resumed, found, _ = run(tmp_path, store={"url": "store"})
+    assert (found, resumed.passes, resumed.log_loss) == (digest, whole.passes, whole.log_loss)
+
+    pq.write_table(clicks(first=ROWS), tmp_path / "past-2.parquet")
+    later, _, counts = run(tmp_path, store={"url": "store"})
+    assert sorted(counts) == [*range(ROWS, 2 * ROWS)]
+    assert later.passes["made"] < 4
+
+
+def test_a_store_without_held_out_records_finishes_its_passes(tmp_path):
+    run(tmp_path, 7_000, {"passes": 3, "early_stopping": False}, store={"url": "store"})
+    assert run(tmp_path, None, {"passes": 3}, store={"url": "store"})[0].examples == 3 * ROWS
+
+
+def test_a_shard_that_missed_the_stop_skips_the_passes_too(monkeypatch):
+    whole, broken = (model(passes=9, shards=2).fit(clicks(50, ROWS)) for _ in range(2))
+    whole.partial_fit(clicks())
+    push, stops = Shard.push, []
+
+    def fail_second_stop(shard, message):
+        if len(message.spans) > 1:
+            stops.append(shard)
+            if len(stops) == 2:
+                raise MemoryError
+        return push(shard, message)
+
+    monkeypatch.setattr(Shard, "push", fail_second_stop)
+    with pytest.raises(MemoryError):
+        broken.partial_fit(clicks())
+    assert broken.partial_fit(clicks()).digest() == whole.digest()
+
+
+def test_passes_over_the_history_stop_before_the_live_stream(tmp_path):
+    pq.write_table(clicks(300, ROWS - 1), tmp_path / "live.parquet")
+    progress, _, counts = run(
+        tmp_path,
+        train={"passes": 1},
+        source={"format": "parquet", "path": "live.parquet"},
+        stages={"history": {"format": "parquet", "path": "past-*.parquet"}, "passes": 9},
+        statistics="auto",
+    )
+    assert progress.passes["made"] < 5
+    assert [*counts] == [*range(ROWS + 299)]
