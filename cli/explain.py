@@ -258,10 +258,10 @@ def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Co
     from trilith.model.features.statistic import Statistic
 
     spec = plan.examples.features
-    if spec.statistics is None:
+    if not spec.counted_names:
         return [(one, 1) for one in contributions]
     own = {one.name for one in spec.features if not isinstance(one, Statistic)}
-    ids = [one.name for one in spec.with_fids]
+    ids = {*(one.name for one in spec.with_fids), *(spec.pairs.key_features if spec.pairs else ())}
     pairs = [f"{one}{sign}{other}" for one in ids for other in ids for sign in (" & ", " > ")]
     counted = sorted([*ids, *pairs], key=len, reverse=True)
     found: dict[str, tuple[Contribution, int]] = {}

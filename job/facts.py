@@ -119,7 +119,7 @@ def unique_facts(plan: Plan) -> str:
 def model_facts(plan: Plan, model: ModelOptions) -> str:
     """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
     features = plan.examples.features
-    if not model.predicts or model.has_layers or model.adds_evidence:
+    if not model.predicts or model.has_layers or model.adds_evidence or features.pairs:
         return model.kind
     has_numbers = any(one.reads == "number" for one in features.dense)
     if features.statistics is None and not has_numbers:

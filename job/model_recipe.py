@@ -72,6 +72,7 @@ class ModelRecipe(Struct, frozen=True):
     """The decisions about a model. A field's default applies to stored recipes that lack the field.
 
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
+    pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     """
 
     version: int = VERSION
@@ -79,6 +80,7 @@ class ModelRecipe(Struct, frozen=True):
     statistics: Decision[StatisticsSet | None] = Decision(None)
     stacking: Decision[bool] = Decision(False)
     initial_bias: Decision[float | None] = Decision(None)
+    pairs: Decision[int | None] = Decision(None)
 
 
 @dataclass(frozen=True, slots=True)

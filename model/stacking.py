@@ -48,17 +48,27 @@ class Stacking:
     """
 
     layout: FeatureLayout
-    statistics: Statistics
+    statistics: Statistics | None
     has_layers: bool
     required: frozenset[str] = frozenset()
     is_legacy: bool = False
 
+    @property
+    def _inputs(self) -> tuple[Statistic, ...]:
+        return () if self.statistics is None else self.statistics.inputs
+
+    @property
+    def _pair_counts(self) -> tuple[str, ...]:
+        end = self.layout.dense_width - self.layout.counted
+        return self.layout.numbers[end - self.layout.paired : end]
+
     @cached_property
     def keeps_model_whole(self) -> bool:
         """Whether the model still learns weights for all statistics, which ranks the first slates better."""
-        return not self.is_legacy and any(one.context == "rank" for one in self.statistics.inputs)
+        return not self.is_legacy and any(one.context == "rank" for one in self._inputs)
 
     def _is_for_model(self, one: Statistic) -> bool:
+        assert self.statistics is not None  # noqa: S101  # it has this statistic
         if self.required:
             return one.name in self.required
         if one.measure == "mean" or self.keeps_model_whole:
@@ -72,22 +82,26 @@ class Stacking:
     @cached_property
     def inner_layout(self) -> FeatureLayout:
         """The layout of the model beneath the regression."""
-        hidden = {one.name for one in self.statistics.inputs if not self._is_for_model(one)}
+        hidden = {one.name for one in self._inputs if not self._is_for_model(one)}
+        counted = self.layout.counted - len(hidden)
+        hidden.update(self._pair_counts)
         return replace(
             self.layout,
             numbers=tuple(name for name in self.layout.numbers if name not in hidden),
             normalised=tuple(name for name in self.layout.normalised if name not in hidden),
-            counted=self.layout.counted - len(hidden),
+            counted=counted,
+            paired=0,
         )
 
     @cached_property
     def linear(self) -> list[str]:
         """The inputs whose linear weights the regression learns."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
-        found = [one for one in self.statistics.inputs if one.measure not in ("mean", "age")]
+        found = [one for one in self._inputs if one.measure not in ("mean", "age")]
         # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
         found.sort(key=lambda one: (one.measure == "count", -one.window_s))
-        return [one.name for one in found[: None if self.is_legacy else _MOST_LINEAR]]
+        found = found[: None if self.is_legacy else _MOST_LINEAR]
+        return [*self._pair_counts, *(one.name for one in found)]
 
 
 class StatisticsFilter(InputStage):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -33,13 +34,17 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, Prepared
 
 
-class _InFlight(NamedTuple):
+@dataclass
+class _InFlight:
     """Feature state updates that shards have not acknowledged. `rule` merges them; None overwrites."""
 
     table: str
     update: StateUpdate
-    order: I64
     rule: MergeRule | None = None
+
+    @cached_property
+    def order(self) -> I64:
+        return np.argsort(self.update.fids)
 
 
 class EnrichingLearner(ForwardingLearner):
@@ -78,7 +83,7 @@ class EnrichingLearner(ForwardingLearner):
             prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.chosen(np.flatnonzero(~found))
         updates = {} if keys is None else keys.updates()
-        in_flight = [_InFlight(table, one, np.argsort(one.fids)) for table, one in updates.items()]
+        in_flight = [_InFlight(table, one) for table, one in updates.items()]
         state = BatchState(updates)
         delayed, arrivals = self._delayed, prepared.arrivals
         if delayed is not None and arrivals is not None:
@@ -138,19 +143,22 @@ class EnrichingLearner(ForwardingLearner):
         for one, found in results:
             used = found.updates[:, 0].view(np.uint32)
             some = np.flatnonzero(used | found.rows[:, 0].view(np.uint32) if one.expires else used)
-            update = updates[one.table] = StateUpdate(found.fids[some], found.updates[some])
+            update = updates[one.table] = StateUpdate(
+                found.fids[some], found.updates.take(some, axis=0)
+            )
             # A shard may already have an update in flight. Only an idempotent rule can merge it again.
             rule = one.rule if one.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
-            in_flight.append(_InFlight(one.table, later, np.argsort(later.fids), rule))
+            in_flight.append(_InFlight(one.table, later, rule))
         times_us = [found.event_ts_us for _, found in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
     def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
-        for table, later, order, rule in (one for batch in self._in_flight for one in batch):
-            if table in wanted and len(order):
+        for one in (one for batch in self._in_flight for one in batch):
+            table, later, rule = one.table, one.update, one.rule
+            if table in wanted and len(order := one.order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)
                 at = order[np.minimum(at, len(order) - 1)]
                 found, rows = later.fids[at] == wanted[table], pulled[table]

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from trilith.base.errors import NoCheckpointError, NoStoreError, PsError, SpecError
 from trilith.base.redaction import printable_url
 from trilith.job.opening.checkpoint_model import read_model
+from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import LAST_GOOD
@@ -198,6 +199,8 @@ class StoredBases:
         names = {one.name for one in read}
         there = tuple(replace(one, table="") for one in own if one.name in names and one.in_use)
         missing = names - {one.name for one in there}
+        if any(one.kind == PairCount.kind and one.name in missing for one in read):
+            return "it uses pair counts; copy its `pairs` and its features to this job"
         if missing:
             return f"it uses the features {', '.join(sorted(missing))}; add them to this job"
         changed = feature_differences(read, there)

@@ -95,8 +95,10 @@ class Defaults:
         if not self._model.predicts:
             return partial(make_core, layout)
         options = {name: one for name, one in stages.items() if one is not None}
-        if statistics and self.recipe.stacking.value:
-            required = self._module_inputs(statistics) if self._model.loads else frozenset()
+        if self.recipe.stacking.value:
+            required = (
+                self._module_inputs(statistics) if statistics and self._model.loads else frozenset()
+            )
             legacy = self.recipe.version == LEGACY_VERSION
             options[STACKING] = Stacking(
                 layout, statistics, self._model.has_layers, required, legacy

@@ -19,6 +19,7 @@ DATA_FOLDER = "data"
 _WHOLE_KEYS = (
     *("event_time", "explode", "label", "labels", "negatives", "weight", "features", "computed"),
     *("slates", "statistics", "missing", "model", "bandit", "calibration", "tables", "dense"),
+    "pairs",
 )
 # The keys that concern the model in sections that also hold addresses or credentials.
 _INNER_KEYS = {

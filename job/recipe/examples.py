@@ -17,7 +17,6 @@ from trilith.model.explode import LABEL
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.history import History
 from trilith.model.features.numeric import STANDARDIZED, Numeric
-from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.features.vector import EncodedText
 from trilith.model.heads import Head, HeadLabels
 from trilith.model.labels import LabelSpec
@@ -332,7 +331,7 @@ def explode_of(
         section,
         lists=lists,
         missing=features.missing,
-        optional=logged_statistic_columns(features.statistics),
+        optional=features.counted_names,
         whole=whole,
     )
     shared = dict.fromkeys(name for name in wanted if name not in spec.makes)

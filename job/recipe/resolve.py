@@ -11,6 +11,7 @@ from trilith.base.errors import SpecError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.legacy import legacy_recipe
+from trilith.job.recipe.pairs import with_pairs
 from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
@@ -32,10 +33,13 @@ def resolve_recipe(
     # Even without slates, an example must not see the labels of its own request.
     groups = slates.value or slates_of(given.job).value
     features = replace(features, slate_columns=groups.keys if groups else ())
+    features, pairs = with_pairs(given, features)
     features, statistics = with_statistics(given, features, label, slates.value)
-    stacking = decide_stacking(given) if statistics.value else Decision(False)
+    stacking = decide_stacking(given) if statistics.value or features.pairs else Decision(False)
     initial_bias = Defaults(given.job).initial_bias(given.stored)
-    return ModelRecipe(given.version, slates, statistics, stacking, initial_bias), features
+    return ModelRecipe(
+        given.version, slates, statistics, stacking, initial_bias, pairs=pairs
+    ), features
 
 
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:

@@ -14,7 +14,7 @@ _KEY = "statistics.stacking"
 
 
 def decide_stacking(given: RecipeInputs) -> Decision[bool]:
-    """Return whether a job with statistics has a stacked regression."""
+    """Return whether a job with statistics or pair counts has a stacked regression."""
     settings, loss = given.job.settings, Defaults(given.job).loss
     if settings.model.adds_evidence or not settings.model.predicts:
         return Decision(False, f"a {settings.model.kind} model does not support it", "model.kind")
@@ -22,6 +22,8 @@ def decide_stacking(given: RecipeInputs) -> Decision[bool]:
         # A positive follows its own fake negative, so the time since the last view reveals the label.
         reason = "it needs the logistic loss" if loss.of_numbers else "it overfits fake negatives"
         return Decision(False, reason, "labels" if loss.heads else "label.loss")
+    if settings.pairs is not None:
+        return Decision(True, "a regression on the counts corrects the model", "pairs")
     wanted = getattr(settings.statistics, "stacking", None)
     if wanted is not None and not given.is_loaded:
         return Decision(wanted, "the job sets it", _KEY)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE
 from trilith.job.schema.columns import named_columns
 from trilith.model.features import ENRICHERS
+from trilith.model.features.pair_counts import PairCounts
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import name_tables_in
@@ -59,7 +60,9 @@ def with_state_tables(
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
     stateful: list[Enricher | RetrievalLog] = [*features.enrichers, *retrieval_logs(features)]
     for one in stateful:
-        if one is not features.statistics:
+        if isinstance(one, PairCounts):
+            tables.append(one.table_spec(ttl_s, len(shards)))
+        elif one is not features.statistics:
             width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
             if (before := stored.get(one.table)) is not None:
                 width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}

@@ -89,7 +89,9 @@ def with_statistics(
     with errors.located_at(*_PATH):
         _ = statistics.rule
         features = replace(
-            features, features=(*features.features, *inputs), enrichers=(statistics,)
+            features,
+            features=(*features.features, *inputs),
+            enrichers=(*features.enrichers, statistics),
         )
     return features, Decision(
         StatisticsSet(len(inputs), roles, is_reduced), reason, "statistics.of"

@@ -45,6 +45,8 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "history feature": ("features.*", lambda one: one.get("kind") == "history"),
     "stored attribute": ("features.*", lambda one: one.get("attribute_of")),
     "stateful feature": "history feature, stored attribute, statistics",
+    "pair counts": ("pairs", lambda one: one != "off"),
+    "stacking off": ("statistics", lambda one: one != "auto" and one.get("stacking") is False),
     "Kalman": ("tables.*.optimizer", lambda one: one["kind"] == "kalman"),
     "random initializer": ("tables.*.initializer", lambda one: one["kind"] != "zeros"),
     "quantization": ("tables.*.served_as", lambda precision: precision != "float32"),
@@ -142,12 +144,18 @@ REJECTED = {
     "regression, fake negatives, only non-logistic labels": {
         "calibration": "calibration needs a label with the logistic loss"
     },
+    "regression, fake negatives, only non-logistic labels, bandit, recommender, model.kind: counting": {
+        "pair counts": "pair counts need a label with the logistic loss, and a model that is no bandit",
+    },
+    "stacking off": {
+        "pair counts": "pair counts need stacking; remove pairs or statistics.stacking"
+    },
     "model.kind: dcn, optimizer without confidence": {
         "serve.uncertainty": "uncertainty needs a linear weight for each ID, and an optimizer that tracks its "
         "confidence; use logistic, fm or deepfm with kalman, ftrl or adagrad",
     },
     "negatives.draw": {
-        "statistics": "statistics count real impressions, not drawn negatives; leave negatives.draw out",
+        "statistics, pair counts": "statistics count real impressions, not drawn negatives; leave negatives.draw out",
         "Model.learn_one": "negatives.draw takes negatives from a whole table; use partial_fit",
     },
     "explode": {"negatives.draw": "explode already yields negatives; keep one of them"},
@@ -182,7 +190,7 @@ REJECTED = {
     },
     "train.passes > 1": {"stateful feature": f"{_IN_ORDER}; remove train.passes or this setting"},
     "train.replay": {"stateful feature": f"{_IN_ORDER}; remove train.replay or this setting"},
-    "stateful feature, label delay": {
+    "stateful feature, pair counts, label delay": {
         "train.max_drift": "workers that drift apart would read statistics, histories or labels from the future",
     },
     "batch-only model": {

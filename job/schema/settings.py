@@ -5,7 +5,7 @@ Every key has a description and an example, which `trilith job reference`, the m
 
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator
+from pydantic import AfterValidator, BeforeValidator
 
 from trilith.base.rpc.tracing import TracingSection
 from trilith.base.section import key
@@ -27,6 +27,7 @@ from trilith.job.schema.sources import SourceSection, StagesSection
 from trilith.job.schema.train_section import TrainSection
 from trilith.model.bandit.options import BanditSection
 from trilith.model.explode import ExplodeSpec
+from trilith.model.features.pair_counts import PairsSection
 from trilith.model.features.statistics import StatisticsSection
 from trilith.model.sample_weights import WeightSpec
 from trilith.ps.store.settings import InitFromSection, StoreSection
@@ -124,6 +125,14 @@ class JobSettings(PydanticSection):
         "mapping. If null, nothing is counted.",
         "auto",
         {"windows": ["1h", "1d"]},
+        default=None,
+    )
+    pairs: Annotated[Literal["auto", "off"] | PairsSection | None, AfterValidator(_no_off)] = key(
+        "Label counts of features and their pairs, from which a regression corrects the model. They need no "
+        "event time. Give `auto` or a mapping. null or off disables them.",
+        "auto",
+        {"max_rows": 20_000_000},
+        "off",
         default=None,
     )
     missing: tuple[str, ...] | None = key(

@@ -180,7 +180,7 @@ class Enrichment:
         known_at: dict[str, int] = {}
         for at, one in enumerate(enrichers):
             self._steps[max([0, *(known_at.get(n, 0) for n in one.key_features)])][1].append(one)
-            known_at |= dict.fromkeys(one.id_columns, at + 1)
+            known_at |= {feature.name: at + 1 for feature in one.features}
 
     def run(self, examples: Examples, pull: Pull) -> list[tuple[Enricher, Enriched]]:
         """Fill in the stateful features of the examples, and return each enricher's state updates."""

@@ -36,6 +36,7 @@ class FeatureLayout:
 
     normalised: The dense inputs that have a learned scaling. standardised: Those for which it is linear.
     counted: The number of statistics, which come last among the dense inputs.
+    paired: The number of inputs from pair counts, which precede the statistics.
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item.
     """
@@ -47,6 +48,7 @@ class FeatureLayout:
     vectors: tuple[str, ...] = ()
     attributes: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
     standardised: tuple[str, ...] = ()
+    paired: int = 0
 
     @cached_property
     def field_names(self) -> tuple[str, ...]:
@@ -67,8 +69,8 @@ class FeatureLayout:
 
     @property
     def things(self) -> int:
-        """The number of features per example, where all statistics together count as one."""
-        return len(self.fields) + len(self.spans) - self.counted + bool(self.counted)
+        """The number of features per example, where all statistics together count as one, and pair counts as none."""
+        return len(self.fields) + len(self.spans) - self.paired - self.counted + bool(self.counted)
 
     @property
     def dense_width(self) -> int:

@@ -111,7 +111,7 @@ class Numeric(DenseFeature):
         if self.scale is not None and not (math.isfinite(self.scale) and self.scale > 0):
             raise FeatureError(self.name, f"scale {self.scale} is not a number above 0")
         if self.missing is not None:
-            default = self._input(np.array(self.missing))
+            default = self.input_of(np.array(self.missing))
             if not np.abs(default) <= LARGEST_INPUT:
                 raise FeatureError(
                     self.name,
@@ -177,7 +177,9 @@ class Numeric(DenseFeature):
 
     @property
     def without(self) -> float:
-        return self.unknown if self.missing is None else float(self._input(np.array(self.missing)))
+        return (
+            self.unknown if self.missing is None else float(self.input_of(np.array(self.missing)))
+        )
 
     def estimated(self, inputs: F32) -> F64:
         """Estimate raw values from model inputs, choosing the shortest decimal that gives each input."""
@@ -189,7 +191,7 @@ class Numeric(DenseFeature):
                 places = digits - 1 - first_place
                 up, down = 10.0 ** np.maximum(places, 0), 10.0 ** np.maximum(-places, 0)
                 short = np.round(near * up / down) * down / up
-                found = np.where(self._input(short) == inputs, short, found)
+                found = np.where(self.input_of(short) == inputs, short, found)
         return found
 
     def _untransformed(self, values: F64) -> F64:
@@ -203,13 +205,13 @@ class Numeric(DenseFeature):
         return np.copysign(sizes, values)
 
     def _scaled(self, rows: InputRows, numbers: Numbers) -> F32:
-        out = self._input(numbers.values)
+        out = self.input_of(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
             return out
         if self.missing is not None:
             absent = numbers.missing
-            out = np.where(absent, self._input(np.array(self.missing)), out)
+            out = np.where(absent, self.input_of(np.array(self.missing)), out)
             good |= absent
         _reject(self.name, self.column, rows, numbers, ~good, _FOR_ALL.get(self.transform, ""))
         return np.where(good, out, np.float32(0))
@@ -219,13 +221,13 @@ class Numeric(DenseFeature):
         values = numbers.values
         if self.missing is not None:
             values = np.where(numbers.missing, self.missing, values)
-        out = self._input(np.clip(values, -_LARGEST_NUMBER, _LARGEST_NUMBER))
+        out = self.input_of(np.clip(values, -_LARGEST_NUMBER, _LARGEST_NUMBER))
         bad = np.isinf(values) | (np.isnan(out) & ~numbers.missing)
         if bad.any():
             _reject(self.name, self.column, rows, numbers, bad)
         return out
 
-    def _input(self, values: F64) -> F32:
+    def input_of(self, values: F64) -> F32:
         with np.errstate(all="ignore"):
             values = self._transformed(values)
             if self.mean:

@@ -14,13 +14,15 @@ import pyarrow as pa
 from trilith.model.batch import FidColumn
 from trilith.model.computed import SUBJECT, with_computed
 from trilith.model.errors import FeatureError
+from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enricher, Enrichment
 from trilith.model.features.exact_numbers import Exact, exact_numbers
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Numeric
+from trilith.model.features.pair_counts import PairCounts
 from trilith.model.features.rows import InputRows
-from trilith.model.features.statistics import Statistics, logged_statistic_columns
+from trilith.model.features.statistics import Statistics
 from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.slates import slate_keys
 from trilith.ps.features import FeatureDescription
@@ -144,6 +146,20 @@ class FeatureSpec:
         """The component that computes statistics, or None if the job has none."""
         return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
 
+    @cached_property
+    def pairs(self) -> PairCounts | None:
+        """The component that computes pair counts, or None if the job has none."""
+        return next((one for one in self.enrichers if isinstance(one, PairCounts)), None)
+
+    @cached_property
+    def _counting(self) -> list[CountingEnricher]:
+        return [one for one in self.enrichers if isinstance(one, CountingEnricher)]
+
+    @cached_property
+    def counted_names(self) -> tuple[str, ...]:
+        """The names of the pair counts and statistics, which records may also give as columns."""
+        return tuple(name for one in self._counting for name in one.names)
+
     @property
     def is_live(self) -> bool:
         """Whether the job has stateful features, such as user histories or statistics."""
@@ -157,8 +173,8 @@ class FeatureSpec:
     @property
     def logged(self) -> tuple[str, ...]:
         """The names of the optional columns that hold the stateful feature values logged at serving time."""
-        packed = () if self.statistics is None else (self.statistics.column,)
-        return (*packed, *logged_statistic_columns(self.statistics), *self.served_columns)
+        packed = (one.column for one in self._counting)
+        return (*packed, *self.counted_names, *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
@@ -210,6 +226,7 @@ class FeatureSpec:
             0 if self.statistics is None else len(self.statistics.inputs),
             tuple(f.name for f in self.dense if f.is_vector),
             standardised=tuple(f.name for f in self.dense if getattr(f, "standardised", False)),
+            paired=0 if self.pairs is None else len(self.pairs.features),
         )
 
     @property
@@ -289,12 +306,12 @@ class FeatureSpec:
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
         numbers = self.dense
-        if self.statistics is not None:
+        if self._counting:
             names = {*columns.schema.names, *(() if shared is None else shared.schema.names)}
             # Statistics are many, and records rarely give them one by one.
-            if names.isdisjoint(self.statistics.names):
-                numbers = numbers[: len(numbers) - self.layout.counted]
-                self.statistics.within(dense).fill(np.nan)
+            if names.isdisjoint(self.counted_names):
+                numbers = numbers[: len(numbers) - len(self.counted_names)]
+                dense[:, self.dense_width - len(self.counted_names) :] = np.nan
         for number, span in zip(numbers, self.layout.spans.values(), strict=False):
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _all_in(shared_rows, number)
@@ -302,8 +319,8 @@ class FeatureSpec:
             if max_ids is not None:
                 number.check_request(rows)
             dense[:, span if number.is_vector else span.start] = number.extract(rows)
-        if self.statistics is not None:
-            self.statistics.read_logged(each, self.statistics.within(dense))
+        for one in self._counting:
+            one.read_logged(each, one.within(dense))
         rejections = each.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
@@ -322,9 +339,8 @@ class FeatureSpec:
 
     @property
     def given(self) -> tuple[Feature, ...]:
-        """The features that come from records and requests, as opposed to the statistics."""
-        counted = 0 if self.statistics is None else len(self.statistics.inputs)
-        return self.features[: len(self.features) - counted]
+        """The features that come from records and requests, as opposed to the counted ones."""
+        return self.features[: len(self.features) - len(self.counted_names)]
 
     @cached_property
     def in_dependency_order(self) -> tuple[FidFeature, ...]:

@@ -14,13 +14,12 @@ import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import Duration, Name, Text, key, section
-from trilith.model.arrow import nulls
-from trilith.model.features.enricher import Enriched, Enricher, Keys
+from trilith.model.features.counted import SUBJECT, CountingEnricher
+from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.kernels import counters as counter_kernels
 from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
-from trilith.model.packed import members_of, pack, packed_name, unpack
 from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.ps.merge_rules import words_of
@@ -29,15 +28,12 @@ from trilith.ps.state.tables import state_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from typing import Any
 
     from trilith.base.arrays import F32, F64, I64, U8, U32, U64
-    from trilith.model.batch import Batch
     from trilith.model.features.enricher import Examples, Pull
     from trilith.model.features.rows import InputRows
     from trilith.ps.table.spec import TableSpec
 
-SUBJECT = "statistics"
 # The job-file name of the view outcome.
 VIEWS = "views"
 
@@ -121,7 +117,7 @@ class _Seen(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Statistics(Enricher):
+class Statistics(CountingEnricher):
     """A component that keeps per-ID counters over time windows and derives statistics from them.
 
     `labels` names the labels that are counted, and `numbers` names the numeric columns that are averaged.
@@ -233,37 +229,6 @@ class Statistics(Enricher):
             slate_kernels.within_slates(measured, slates, self._contexts, ordered, out)
         return out
 
-    def logged(self, batch: Batch) -> Mapping[str, Any]:
-        return {self.column: pack(self.within(batch.dense))}
-
-    def read_logged(self, rows: InputRows, out: F32) -> None:
-        """Copy the values in the rows' packed columns to `out` (float32[n, k]), and reject invalid rows.
-
-        Another model may have logged other statistics, of which those that both models use are copied.
-        """
-        for name in rows.names:
-            members = members_of(name)
-            if not members or not rows.says(name):
-                continue
-            column = rows.column(SUBJECT, name)
-            values, is_valid = unpack(column, len(members))
-            is_bad = ~is_valid & ~nulls(column)
-            if np.isinf(values).any():
-                is_bad[is_valid] = np.isinf(values).any(axis=1)
-            if is_bad.any():
-                rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
-            if name == self.column:
-                out[is_valid] = values
-            else:
-                own = [at for at, one in enumerate(self.names) if one in members]
-                theirs = [members.index(self.names[at]) for at in own]
-                out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
-
-    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
-        """Return the batch unchanged, because feature extraction already read the logged statistics."""
-        del rows
-        return batch
-
     @cached_property
     def _plain(self) -> list[CounterKey]:
         return [one for one in self.counted if not one.after]
@@ -313,15 +278,6 @@ class Statistics(Enricher):
         return dense[:, dense.shape[1] - len(self.inputs) :]
 
     @cached_property
-    def names(self) -> tuple[str, ...]:
-        return tuple(one.name for one in self.inputs)
-
-    @cached_property
-    def column(self) -> str:
-        """The name of the packed column in which impressions carry these statistics."""
-        return packed_name(self.names)
-
-    @cached_property
     def _measured(self) -> list[tuple[int, int, int, int]]:
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         # The kernel is fastest if the counts and rates of one window are adjacent.
@@ -351,11 +307,6 @@ class Statistics(Enricher):
             outcome,
             self.windows_s.index(one.window_s) if one.window_s else 0,
         )
-
-
-def logged_statistic_columns(statistics: Statistics | None) -> tuple[str, ...]:
-    """Return the names of the optional columns that give one statistic each."""
-    return () if statistics is None else statistics.names
 
 
 def _tick(now_us: int) -> int:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from trilith.ps.merge_rules import AttachToEmbedding, EntryRule, MergeRule, Overwrite
+from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
@@ -44,6 +45,18 @@ def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     removed = rows.room_for_removals(rows.most_removals(fids.size))
     times = rows.clock_s, rows.epoch
     keep_rows(rows.arrays, rows.layout, rows.policies, fids, *times, rows.capacity_rows, removed)
+
+
+def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
+    """Apply a checked update to a table with the rule LabelCounts."""
+    from trilith.ps.state.kernels.label_counts import add_counts
+    from trilith.ps.table.arrays import as_fids, for_kernel
+
+    rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
+    rows.advance_clock(now_s)
+    given = as_fids(fids), for_kernel(updates).reshape(-1), limit, rows.clock_s
+    removed = rows.room_for_removals(3 * fids.size)
+    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed)
 
 
 def _attach(table: Table, fids: U64, rows: F32, now_s: int) -> None:
@@ -95,6 +108,8 @@ class StateTables:
             if name in self._attached:
                 due = self._has_embedding(fids)
                 _attach(table, fids[due], rows[due], now_s)
+            elif isinstance(rule, LabelCounts):
+                add_label_counts(table, fids, rows, now_s)
             elif fids.size:
                 if isinstance(rule, EntryRule):
                     fids, places = np.unique(fids, return_inverse=True)

@@ -11,7 +11,6 @@ import pyarrow as pa
 from trilith.model.arrow import lists_of
 from trilith.model.canonical import text_of
 from trilith.model.features.history import History
-from trilith.model.features.statistics import logged_statistic_columns
 from trilith.model.time_units import is_wrong_unit, wrong_unit_message
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.inputs import column_of, input_fields, list_column
@@ -82,7 +81,7 @@ class QueryRules:
 
 def rules_of(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
     """Return the rules for requests to a model with these features."""
-    also = frozenset(logged_statistic_columns(spec.statistics))
+    also = frozenset(spec.counted_names)
     histories = frozenset(one.name for one in spec.features if isinstance(one, History))
     return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories)
 

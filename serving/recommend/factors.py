@@ -135,6 +135,7 @@ class Factoriser:
         counted = () if spec.statistics is None else spec.statistics.inputs
         # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
         own |= {one.name for one in counted if not one.context}
+        own.update(spec.pairs.names if spec.pairs else ())
         self._own = own
         self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
         self._unknown = spec.unknown_inputs

@@ -107,6 +107,8 @@ Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic
 "stages.history.format: kafka|log": {stages: {history: *kafka}}
 "stages.history.from: end": {stages: {history: {format: log, from: end}}}
 "source.from: end": {source: {format: log, from: end}}
+pair counts: {pairs: auto}
+stacking off: {statistics: {stacking: false}}
 downsampling: {negatives: {keep: 0.5}}
 stateful feature: {features: {seen: {kind: history, of: item, by: user}}}
 "features.*.pooling: attention": {features: {seen: {kind: history, of: item, by: user, pooling: attention}}}

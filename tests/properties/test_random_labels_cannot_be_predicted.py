@@ -29,7 +29,7 @@ ORDERS = ("as_shown", "click_first", "click_last", "interleaved", "shuffled", "o
 
 
 class Case(NamedTuple):
-    """state: which of statistics, history and attributes the job has. slates: lists, column, or drawn negatives."""
+    """state: which of statistics, history, attributes and pair counts the job has. slates: lists, column, or drawn negatives."""
 
     model: str
     state: str
@@ -104,6 +104,8 @@ def job_of(case, folder):
         job["train"]["metrics"] = {"impression": "slate"}
     if "s" in case.state:
         job["statistics"] = "auto"
+    if "p" in case.state:
+        job["pairs"] = "auto"
     if "h" in case.state:
         job["features"].append({"name": "had", "kind": "history", "of": "item", "by": "user"})
     attribute = {"attribute_of": "item"} if "a" in case.state else {}
@@ -118,6 +120,9 @@ ALWAYS = [
     Case("fm", "sha", "column", "overlapping"),
     Case("fm_in_small_batches", "h", "column", "click_first", keep=0.5),
     Case("deepfm", "sha", "column", "shuffled", workers=3),
+    Case("fm", "p", "lists", "click_first"),
+    Case("fm", "sp", "column", "overlapping"),
+    Case("fm", "ap", "column", "interleaved", keep=0.5, workers=3),
     Case("dcn", "ha", "drawn", workers=3),
 ]
 LAYOUTS = [
@@ -126,11 +131,12 @@ LAYOUTS = [
     *product(["column"], ORDERS),
 ]
 STATES = ["".join(chosen) for chosen in product(("", "s"), ("", "h"), ("", "a"))]
+STATES += ["p", "shap"]
 EVERY = [
     Case(model, state, *layout, keep, workers)
     for model, state, layout, keep, workers in product(MODELS, STATES, LAYOUTS, (1.0, 0.5), (1, 3))
     # Such a job is rejected.
-    if not ("s" in state and "drawn" in layout)
+    if not ({"s", "p"} & {*state} and "drawn" in layout)
 ]
 
 

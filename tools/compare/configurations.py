@@ -30,7 +30,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The sections that define the model and its training. The others define the data or the deployment.
-_VARIED = ("model", "bandit", "tables", "dense", "features", "computed", "statistics", "train")
+_VARIED = (
+    "model",
+    "bandit",
+    "tables",
+    "dense",
+    "features",
+    "computed",
+    "statistics",
+    "pairs",
+    "train",
+)
 _OF_THE_STREAM = (
     *("source", "event_time", "label", "labels", "explode", "negatives", "weight"),
     *(("train", name) for name in ("passes", "max_examples")),

@@ -30,6 +30,7 @@ from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
+    from trilith.model.features.pair_counts import PairCounts
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
@@ -63,6 +64,15 @@ def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, b
     }
 
 
+def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
+    members = [
+        [one._asdict() | {"salt": getattr(one, "salt", None)} for one in key]
+        for key in ((), *pairs.counted)
+    ]
+    keys = [*zip(pairs.key_rules.prefixes.tolist(), members, strict=True)]
+    return {"file": file, "first": pairs.first, "width": pairs.width, "keys": keys}
+
+
 def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
     spec, shard = plan.examples.features, plan.shards[0]
     for table in spec.tables.keys() - files.keys():
@@ -77,6 +87,7 @@ def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
             for one, field in zip(spec.with_fids, spec.layout.fields, strict=True)
         },
         "numbers": {one.name: {"kind": one.kind, **one.identity()} for one in spec.dense},
+        "pairs": spec.pairs and _pair_keys(spec.pairs, files[spec.pairs.table]),
         "held": spec.held,
         "computed": [one.name for one in spec.computed],
         "missing": [*map(canonical_text, spec.missing.texts)],

@@ -24,6 +24,7 @@ import pyarrow.parquet as pq
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.ps.state.counters import decode_counters
+from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import name_tables_in, stored_names
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.inspection import alive_rows, counter_tables, embedding_tables, readable_state
@@ -56,7 +57,8 @@ _ABOUT = (
     "at the log-odds of the observed rate, the second value of 'base_rate'. Numeric features with 'quantiles' "
     "enter the model as normal scores, or as z-scores by the mean and deviation of the quantiles if their "
     "scale is 'standardized'. 'labels.weights' only serves training. Another variable 'labels.…' instead of 'base_rate' means that the labels are "
-    "numeric or that there are several: see docs/guides/labels.md."
+    "numeric or that there are several: see docs/guides/labels.md. The table '@pairs' holds pair counts "
+    "under hashed keys; features.py of an ONNX export shows how to read them."
 )
 
 
@@ -180,8 +182,9 @@ def _instants(seconds: I64) -> Any:
 def file_names(manifest: Manifest) -> dict[str, str]:
     """Return a file name for each table, adding a number if two names would collide."""
     files: dict[str, str] = {}
-    for table in embedding_tables(manifest):
-        plain = _STRANGE.sub("-", table)[:100] or "table"
+    pairs = [PAIRS] if PAIRS in manifest.description.tables else []
+    for table in (*embedding_tables(manifest), *pairs):
+        plain = _STRANGE.sub("-", table.removeprefix("@"))[:100] or "table"
         name = f"rows-{plain}.parquet"
         files[table] = name if name not in files.values() else f"rows-{plain}-{len(files)}.parquet"
     return files
@@ -217,7 +220,8 @@ def _rows(
     fids: U64 = rows.fids[alive]
     slots = fids >> np.uint64(_SLOT_BITS)
     features = manifest.description.features or ()
-    titles = {one.slot: one.name for one in features if one.table == table}
+    titles = {one.slot: one.name for one in features if table in (one.table, PAIRS)}
+    titles.update(_SHARED_SLOTS.items())
     known, codes = np.unique(slots, return_inverse=True)
     named: Any = pa.array([titles.get(slot) for slot in known.tolist()], pa.string())
     weights: Any = pa.array(np.ascontiguousarray(rows.weights[alive]).reshape(-1))

@@ -42,6 +42,14 @@ JOBS = {
         "model": FM,
         "tables": {"default": {"initializer": {"kind": "uniform", "scale": 0.1}}},
     },
+    "fm with pair counts": {
+        "features": PLAIN,
+        "model": FM,
+        "pairs": {
+            "of": [["user", "age"], ["price", "age"], ["user", "item"]],
+            "boundaries": {"age": [0, 3]},
+        },
+    },
     "fm of numbers": {"model": FM, "label": {"column": "spent", "loss": "squared"}},
     "deepfm of ids alone": {"features": [USER, ITEM], "model": DEEP, "train": {"shards": 2}},
     "deepfm, calibrated": {
@@ -50,7 +58,7 @@ JOBS = {
         "calibration": {"by": "user", "values": [1, 3]},
     },
     "deepfm with all the stream knows": {"features": ATTENDED, "model": DEEP, "statistics": "auto"},
-    "deepfm of two labels": {"model": DEEP, **LABELS},
+    "deepfm of two labels": {"model": DEEP, "pairs": "auto", "statistics": "auto", **LABELS},
     "deepfm of experts": {"features": ATTENDED, "model": {**DEEP, "experts": 2}, **LABELS},
     "dcn": {"features": ATTENDED, "model": DCN},
     "dcn, stacked": {"features": PLAIN, "model": {**DCN, "rank": 2, "structure": "stacked"}},

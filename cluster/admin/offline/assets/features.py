@@ -65,6 +65,9 @@ def numbers_of(example):
     """Return an example's numeric model inputs, with NaN for missing values. Raises ValueError."""
     found = []
     for name, feature in INPUTS["numbers"].items():
+        if feature["kind"] == "pair count":
+            found += _pair_counts(example, found) if len(found) == INPUTS["pairs"]["first"] else []
+            continue
         served = example.get(f"{name} as served")
         with _blaming(name):
             if feature["kind"] == "statistic":
@@ -108,6 +111,42 @@ def _rows(table):
     )
     weights = rows["weights"].combine_chunks().flatten().to_numpy().reshape(-1, INPUTS["width"])
     return rows["fid"].to_numpy(), _rounded(weights, rules["served_as"], rows)
+
+
+def _pair_counts(example, numbers):
+    """Return three inputs for each label and counted key. `numbers` are the example's other inputs."""
+    fids, counts = _pair_rows()
+    rows, found = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1])), []
+    for row, (prefix, members) in zip(rows, INPUTS["pairs"]["keys"], strict=True):
+        one, other, *_ = *(_code(member, example, numbers) for member in members), 0, 0
+        fid = np.uint64(prefix | _mix(_mix(one) ^ other) & IDENTITY)
+        if (at := np.searchsorted(fids, fid)) < len(fids) and fids[at] == fid:
+            row[:] = counts[at]
+    for at in range(1, rows.shape[1], 2):
+        (weight, hits), *keys = rows[:, at : at + 2] * (
+            rows[0, 0] / rows[0, at] if rows[0, at] else 1
+        )
+        rate = (min(hits, weight) + 0.5) / (weight + 1)
+        for total, positives in keys:
+            negatives = max(total - positives, 0)
+            odds = math.log1p(positives / rate) - math.log1p(negatives / (1 - rate))
+            found += [odds, positives > 1e-3, negatives > 1e-3]
+    return found
+
+
+def _code(member, example, numbers):
+    if member["salt"] is None:
+        return fids_of(member["name"], example)[0]
+    x, bits = np.float32(numbers[member["column"]] + 0.0), member["ignored_bits"]
+    bucket = int(x.view(np.uint32)) >> bits if bits else sum(float(x) >= e for e in member["edges"])
+    return member["salt"] + (1 << 32 if np.isnan(x) else bucket)
+
+
+@cache
+def _pair_rows():
+    rows = pq.read_table(HERE / INPUTS["pairs"]["file"], columns=["fid", "weights"]).sort_by("fid")
+    counts = rows["weights"].combine_chunks().flatten().to_numpy()
+    return rows["fid"].to_numpy(), counts.reshape(-1, INPUTS["pairs"]["width"])
 
 
 def _rounded(weights, served_as, rows):

@@ -25,6 +25,7 @@ from tests.conditions import until
 from tests.e2e import shop
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
+from tests.e2e.test_pair_counts import mean_error, paired_job
 from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported, saved_recipe
 from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
 from tests.more import more
@@ -243,6 +244,12 @@ def test_a_cluster_stores_the_recipe_of_model_fit(cluster: Cluster, tmp_path: Pa
     expected = saved_recipe(fitted(**SLATES["train"]), tmp_path / "saved")
     assert recipe_in(tmp_path / "store") == expected
     assert found["statistics"]["value"] == expected["statistics"]["value"]
+
+
+def test_a_cluster_learns_from_pair_counts(cluster: Cluster, tmp_path: Path) -> None:
+    job = paired_job(tmp_path, cluster={"shards": 2})
+    assert reported("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
+    assert mean_error(job) < 0.2
 
 
 def test_a_shard_that_dies_as_the_job_ends_is_trained_to_the_end_again(

@@ -1,0 +1,100 @@
+"""Resolve a job's `pairs` section. No data is read, so the job file alone determines what is counted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.job.model_recipe import Decision
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.intercept import INTERCEPT
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.features.numeric import Numeric
+from trilith.model.features.pair_counts import MOST_PAIRS, Buckets, Ids, PairCounts, PairsSection
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.job.model_recipe import RecipeInputs
+    from trilith.job.schema.document import ErrorLocations
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.pair_counts import Member
+
+# The number of features that are also counted alone. Members of pairs come first.
+_MOST_SINGLES = 48
+# The low bits of a float32 that buckets ignore: in pairs without boundaries, and for a number alone.
+_COARSE, _FINE = 23, 15
+
+
+def with_pairs(
+    given: RecipeInputs, features: FeatureSpec
+) -> tuple[FeatureSpec, Decision[int | None]]:
+    """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
+    wanted, errors = given.job.settings.pairs, given.errors
+    if wanted is None:
+        return features, Decision(None)
+    section = wanted if isinstance(wanted, PairsSection) else PairsSection()
+    members = _members(features, section.boundaries or {}, errors)
+    if section.of is None:
+        crosses = {one.name for one in features.with_fids if one.members}
+        names = [name for name in members if name not in crosses]
+        every = ((one, last) for at, last in enumerate(names) for one in names[:at])
+        pairs: Sequence[Sequence[str]] = list(islice(every, MOST_PAIRS))
+        reason = "the first pairs of features; `trilith init` selects by gain"
+        reason = reason if next(every, None) else "all pairs of features"
+    else:
+        pairs, reason = section.of, "the job lists them"
+        _check_pairs(pairs, members, errors)
+    pairs = list(dict.fromkeys(tuple(sorted(one)) for one in pairs))
+    singles = dict.fromkeys([*(name for pair in pairs for name in pair), *members])
+    counted = [(_alone(members[name]),) for name in islice(singles, _MOST_SINGLES)]
+    loss = Defaults(given.job).loss
+    counts = PairCounts(
+        (*counted, *((members[one], members[other]) for one, other in pairs)),
+        {name: loss.heads.index(name) if loss.heads else 0 for name in loss.logistic_labels},
+        features.dense_width,
+        section.max_rows,
+    )
+    with errors.located_at("pairs"):
+        inputs = (*features.features, *counts.features)
+        features = replace(features, features=inputs, enrichers=(counts,))
+    return features, Decision(len(pairs), reason, "pairs.of")
+
+
+def _members(
+    features: FeatureSpec, boundaries: Mapping[str, Sequence[float]], errors: ErrorLocations
+) -> dict[str, Member]:
+    """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
+    layout = features.layout
+    found: dict[str, Member] = {f.name: Ids(f.name, f.slot) for f in layout.fields if not f.pooling}
+    numbers = {one.name: one for one in features.dense if isinstance(one, Numeric)}
+    for name in sorted(boundaries.keys() - numbers.keys()):
+        problem = f"{name} is not a numeric feature{did_you_mean(name, numbers)}; remove this entry"
+        errors.reject(("pairs", "boundaries", name), problem)
+    for name, one in numbers.items():
+        with np.errstate(all="ignore"):
+            edges = one.input_of(np.unique(np.array(boundaries.get(name, ()), np.float64)))
+        bits = 0 if len(edges) else _COARSE
+        found[name] = Buckets(name, layout.spans[name].start, bits, tuple(edges.tolist()))
+    return {name: one for name, one in found.items() if name not in (*features.held, INTERCEPT)}
+
+
+def _alone(member: Member) -> Member:
+    return member if isinstance(member, Ids) else Buckets(member.name, member.column, _FINE)
+
+
+def _check_pairs(
+    pairs: Sequence[Sequence[str]], members: Mapping[str, Member], errors: ErrorLocations
+) -> None:
+    for at, pair in enumerate(pairs):
+        if len(pair) != 2 or pair[0] == pair[1]:
+            errors.reject(("pairs", "of", at), "give two different features; one may be a cross")
+        for name in (name for name in pair if name not in members):
+            errors.reject(
+                ("pairs", "of", at),
+                f"found {name}, which is not a feature with one ID or number per example and "
+                f"no in_requests{did_you_mean(name, members)}; correct or remove this pair",
+            )

@@ -1,0 +1,70 @@
+"""The base class of statistics and pair counts, whose served values are logged in a packed column."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.model.arrow import nulls
+from trilith.model.features.enricher import Enricher
+from trilith.model.packed import members_of, pack, packed_name, unpack
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch
+    from trilith.model.features.rows import InputRows
+
+SUBJECT = "statistics"
+
+
+class CountingEnricher(Enricher):
+    """An enricher whose features are adjacent dense inputs, after all those that records give."""
+
+    @abstractmethod
+    def within(self, dense: F32) -> F32:
+        """Return a view (float32[n, k]) of this enricher's inputs."""
+
+    @cached_property
+    def names(self) -> tuple[str, ...]:
+        return tuple(one.name for one in self.features)
+
+    @cached_property
+    def column(self) -> str:
+        """The name of the packed column in which impressions carry these statistics."""
+        return packed_name(self.names)
+
+    def logged(self, batch: Batch) -> Mapping[str, Any]:
+        return {self.column: pack(self.within(batch.dense))}
+
+    def read_logged(self, rows: InputRows, out: F32) -> None:
+        """Copy the values in the rows' packed columns to `out` (float32[n, k]), and reject invalid rows.
+
+        Another model may have logged other statistics, of which those that both models use are copied.
+        """
+        for name in rows.names:
+            members = members_of(name)
+            if not members or {*members}.isdisjoint(self.names) or not rows.says(name):
+                continue
+            column = rows.column(SUBJECT, name)
+            values, is_valid = unpack(column, len(members))
+            is_bad = ~is_valid & ~nulls(column)
+            if np.isinf(values).any():
+                is_bad[is_valid] = np.isinf(values).any(axis=1)
+            if is_bad.any():
+                rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
+            if name == self.column:
+                out[is_valid] = values
+            else:
+                own = [at for at, one in enumerate(self.names) if one in members]
+                theirs = [members.index(self.names[at]) for at in own]
+                out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
+
+    def as_served(self, batch: Batch, rows: InputRows) -> Batch:
+        """Return the batch unchanged, because feature extraction already read the logged statistics."""
+        del rows
+        return batch

@@ -1,0 +1,208 @@
+"""Pair counts: the labels that each value of a feature, or of a pair of features, has had so far (ADR 0120)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from xxhash import xxh3_64_intdigest
+
+from trilith.base.section import Name, key, section
+from trilith.model.features.counted import CountingEnricher
+from trilith.model.features.enricher import Enriched, Keys
+from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
+from trilith.model.features.statistic import CounterKey, Statistic
+from trilith.model.features.statistics import PAIR_SLOT
+from trilith.ps.state.label_counts import PAIRS, LabelCounts
+from trilith.ps.state.tables import state_table
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.model.features.enricher import Examples, Pull
+    from trilith.model.features.statistic import Measure
+    from trilith.ps.table.spec import TableSpec
+
+# The number of pairs that are chosen automatically.
+MOST_PAIRS = 32
+# Each key's inputs: its log odds relative to all examples, and whether it has had a positive and a negative.
+_MEASURES: tuple[Measure, ...] = ("odds", "any positive", "any negative")
+# A late action adds this much to a row's examples, because an update that starts with 0 counts as empty.
+_NEARLY_ZERO = 2.0**-30
+
+
+@section
+class PairsSection:
+    """Label counts for each feature and for pairs of features, from which a regression corrects the model."""
+
+    of: tuple[tuple[Name, ...], ...] | None = key(
+        "Pairs of features that have one ID or number per example. `trilith init` selects them by their "
+        f"gain. If null, the first {MOST_PAIRS} pairs are counted.",
+        [["user", "category"], ["item", "price"]],
+        max_length=4 * MOST_PAIRS,
+        default=None,
+    )
+    boundaries: dict[str, tuple[float, ...]] | None = key(
+        "Bucket boundaries of numeric features, by name. Other numbers get a bucket per power of two.",
+        {"price": [5, 20, 100]},
+        default=None,
+    )
+    max_rows: int = key(
+        "Number of rows on all shards together, beyond which the least recently seen are evicted.",
+        20_000_000,
+        ge=1_000,
+        le=1 << 28,
+        default=4_000_000,
+    )
+
+
+@section
+class PairCount(Statistic):
+    """A model input from pair counts."""
+
+    kind = "pair count"
+
+
+class Ids(NamedTuple):
+    """A feature with one ID per example."""
+
+    name: str
+    slot: int
+
+
+class Buckets(NamedTuple):
+    """The buckets of a column of the dense inputs: between `edges`, or equal except for the low bits."""
+
+    name: str
+    column: int
+    ignored_bits: int = 0
+    edges: tuple[float, ...] = ()
+
+    @property
+    def salt(self) -> int:
+        """The code of the first bucket. Other buckets, or those of another feature, get other rows."""
+        return xxh3_64_intdigest(repr((self.name, self.ignored_bits, self.edges)).encode()) >> 2
+
+
+Member = Ids | Buckets
+
+
+class KeyRules(NamedTuple):
+    """The constant arguments of write_keys(). The codes are those of the buckets, those of `ids`, and a zero."""
+
+    ids: list[str]
+    buckets: I64
+    edges: F32
+    members: I64
+    prefixes: U64
+
+
+@dataclass(frozen=True)
+class PairCounts(CountingEnricher):
+    """A component that counts labels by key, where a key has one member or two.
+
+    labels: The column of each counted label, by its name. first: The dense column of the first input.
+    """
+
+    counted: tuple[tuple[Member, ...], ...]
+    labels: Mapping[str, int] = field(hash=False)
+    first: int
+    max_rows: int
+
+    table, expires, served_columns = PAIRS, False, ()
+
+    @property
+    def rule(self) -> LabelCounts:
+        return LabelCounts(self.max_rows)
+
+    @property
+    def width(self) -> int:
+        return 1 + 2 * len(self.labels)
+
+    @cached_property
+    def features(self) -> tuple[PairCount, ...]:
+        keys = [CounterKey(tuple(one.name for one in members)) for members in self.counted]
+        return tuple(
+            PairCount(of, measure, label)
+            for label in self.labels
+            for of in keys
+            for measure in _MEASURES
+        )
+
+    @cached_property
+    def key_features(self) -> list[str]:
+        return [*dict.fromkeys(one.name for members in self.counted for one in members)]
+
+    def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
+        """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
+        own = {slot: ttl_s[slot] for slot in map(_slot_of, self.counted) if slot != PAIR_SLOT}
+        rule = LabelCounts(-(-self.max_rows // shards))
+        return state_table(self.table, self.width, rule, own | {PAIR_SLOT: None})
+
+    @cached_property
+    def key_rules(self) -> KeyRules:
+        used = dict.fromkeys(one for members in self.counted for one in members)
+        buckets = [one for one in used if isinstance(one, Buckets)]
+        ids = [one for one in used if isinstance(one, Ids)]
+        longest = max((len(one.edges) for one in buckets), default=0)
+        edges = np.full((len(buckets), longest), np.nan, np.float32)
+        for row, one in zip(edges, buckets, strict=True):
+            row[: len(one.edges)] = one.edges
+        rules = [(one.column, one.salt, one.ignored_bits) for one in buckets]
+        codes, keys = [*buckets, *ids, None], [(), *self.counted]
+        return KeyRules(
+            [one.name for one in ids],
+            np.array(rules, np.int64).reshape(-1, 3),
+            edges,
+            np.array([[*map(codes.index, (*members, None, None)[:2])] for members in keys]),
+            np.array([_slot_of(members) << 48 for members in keys], np.uint64),
+        )
+
+    def key_arguments(self, numbers: F32) -> tuple[U64, tuple[Any, ...]]:
+        """Return a view into which to write the IDs of `key_rules.ids`, and the arguments of write_keys()."""
+        ids, buckets, edges, members, prefixes = self.key_rules
+        codes = np.zeros((len(numbers), len(buckets) + len(ids) + 1), np.uint64)
+        out = np.empty((len(numbers), len(members)), np.uint64)
+        return codes[:, len(buckets) : -1], (numbers, buckets, edges, codes, members, prefixes, out)
+
+    def keys(self, examples: Examples) -> Keys:
+        ids, arguments = self.key_arguments(np.ascontiguousarray(examples.dense))
+        for at, name in enumerate(self.key_rules.ids):
+            ids[:, at] = examples.columns[name].fids
+        write_keys(*arguments)
+        fids, places = examples.lookups.unique(arguments[-1].reshape(-1))
+        return Keys(fids, places.reshape(arguments[-1].shape).T)
+
+    def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:  # noqa: ARG002
+        batch, out, is_training = (
+            examples.batch,
+            examples.writable_dense(),
+            examples.ticks is not None,
+        )
+        if examples.is_scratch:
+            self.within(out).fill(np.nan)
+        slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
+        amounts, added = self._amounts(examples) if is_training else rows[:0], np.zeros_like(rows)
+        read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first)
+        return Enriched(keys.fids, rows, added) if is_training else None
+
+    def _amounts(self, examples: Examples) -> F32:
+        """Return each example as a row. An impression counts as a negative until its action arrives."""
+        batch, views = examples.batch, True if examples.views is None else examples.views[:, None]
+        labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
+        weights = 1 if batch.weights is None else batch.weights[:, None]
+        amounts = np.zeros((batch.size, self.width), np.float32)
+        amounts[:, 1::2] = weights * (views & ~np.isnan(labels))
+        amounts[:, 2::2] = weights * np.fmax(labels, 0)
+        amounts[:, :1] = amounts.any(axis=1, keepdims=True) * np.where(views, 1, _NEARLY_ZERO)
+        return amounts
+
+    def within(self, dense: F32) -> F32:
+        return dense[:, self.first : self.first + len(self.features)]
+
+
+def _slot_of(members: tuple[Member, ...]) -> int:
+    return next((one.slot for one in members if isinstance(one, Ids)), PAIR_SLOT)

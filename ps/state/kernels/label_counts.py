@@ -1,0 +1,54 @@
+"""The kernel that adds label counts to a table of bounded size."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.base.arrays import F32, U64, Int
+from trilith.base.jit.decorators import kernel
+from trilith.ps.kernels.expire import evict_one, living_row
+from trilith.ps.kernels.hashing import mix64
+from trilith.ps.kernels.index import ADMITTED, LIVE
+from trilith.ps.kernels.layout import RowLayout, TableArrays
+from trilith.ps.kernels.policy import SlotPolicies
+from trilith.ps.kernels.push import create_row
+from trilith.ps.kernels.rows import see
+
+# A row is scaled down to this many examples of its first label's rarer class, so that its rate follows changes.
+MOST_RARE = 1_024.0
+# The limit for all its examples, at which float32 still counts them accurately.
+MOST_EXAMPLES = 2.0**20
+
+
+@kernel
+def add_counts(
+    t: TableArrays,
+    layout: RowLayout,
+    policies: SlotPolicies,
+    epoch: np.uint32,
+    fids: U64,
+    updates: F32,
+    max_rows: Int,
+    now_s: Int,
+    removed: U64,
+) -> None:
+    """Apply LabelCounts.merge() to the rows of `fids`. `removed` needs space for three more IDs for each."""
+    width = layout.width
+    for i in range(len(fids)):
+        mixed = mix64(fids[i])
+        row = living_row(t, layout, policies, fids[i], mixed, removed)
+        if row < 0:
+            # The second eviction shrinks a table whose limit was lowered.
+            for _ in range(min(t.counters[LIVE] + 1 - max_rows, 2)):
+                evict_one(t, layout, policies, removed)
+            t.counters[ADMITTED] += 1
+            row = create_row(t, layout, policies, fids[i], mixed, now_s)
+        see(t, layout, row, now_s, epoch)
+        at = row * layout.stride + layout.weights_at
+        for word in range(width):
+            t.words[at + word] += updates[i * width + word]
+        rate = t.words[at + 2] / t.words[at + 1] if t.words[at + 1] > 0 else 0.0
+        excess = t.words[at] * max(min(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
+        if excess > 1:
+            for word in range(width):
+                t.words[at + word] /= excess

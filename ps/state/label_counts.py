@@ -1,0 +1,38 @@
+"""The merge rule of pair counts, which needs no event time (ADR 0120)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ps.merge_rules import MergeRule
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+
+PAIRS = "@pairs"
+
+
+@dataclass(frozen=True)
+class LabelCounts(MergeRule):
+    """Adds up float32 rows: the number of examples, then each label's total weight and weight of positives.
+
+    max_rows: Beyond this many rows, a shard evicts the least recently seen. Unlike a table's capacity, it
+        never prevents a restore or resharding.
+    """
+
+    max_rows: int
+
+    name = "label counts"
+    is_idempotent = False
+
+    def merge(self, rows: F32, updates: F32) -> F32:
+        from trilith.ps.state.kernels.label_counts import MOST_EXAMPLES, MOST_RARE
+
+        rows += updates
+        rate = rows[:, 2] / np.where(rows[:, 1] > 0, rows[:, 1], np.inf)
+        excess = rows[:, 0] * np.maximum(np.minimum(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
+        rows /= np.maximum(excess, 1)[:, None]
+        return rows

@@ -1,0 +1,128 @@
+"""Pair counts let a linear model learn interactions, in every way that a job can run."""
+
+import json
+
+import numpy as np
+import pytest
+
+import trilith
+from tests.cli.admin.commands import run as admin
+from tests.cluster.recipes import rows, run
+from tests.conditions import until
+from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
+from tests.e2e.test_recipe import LOOP
+from trilith.job.errors import JobFileError
+from trilith.model.features.pair_counts import PairCounts
+
+pytestmark = pytest.mark.system
+
+# Neither the user nor the item says anything about a click alone.
+LOG = [
+    {"ts": FIRST_S + at, "page": at // 3, "user": user, "item": item, "click": (user + item) % 2}
+    for at, (user, item) in enumerate(
+        np.random.default_rng(1).integers(8, size=(3_000, 2)).tolist()
+    )
+]
+PAIRED = {"features": [USER, ITEM], "model": {"kind": "logistic"}, "pairs": "auto"}
+NUMBER = {"name": "item", "kind": "numeric", "transform": "sqrt"}
+STORED = {"name": "size", "kind": "numeric", "column": "item", "attribute_of": "item"}
+SHAPES = {
+    "no time": {"event_time": None},
+    "shards": {"train": {"shards": 2}},
+    "batches": {"train": {"grain": "batch"}},
+    "slates and statistics": {"slates": {"column": "page"}, "statistics": "auto"},
+    "delay": {"label": {"column": "click", "delay": "1m"}},
+    "downsampling": {"negatives": {"keep": 0.5}},
+    "number": {"features": [USER, NUMBER], "pairs": {"boundaries": {"item": [*range(8)]}}},
+    "attribute": {
+        "features": [USER, ITEM, STORED],
+        "pairs": {"of": [["user", "size"]], "boundaries": {"size": [*range(8)]}},
+    },
+}
+
+
+def paired_job(folder, log=LOG, **changes):
+    return shop_job(folder, log, **PAIRED | {"train": {"batch_size": 250}} | changes)
+
+
+def mean_error(job):
+    """Return the mean absolute error of `trilith score` on the job's log."""
+    out = job.with_name("scores.csv")
+    out.unlink(missing_ok=True)
+    result = run("score", job, job.with_name("log.jsonl"), "--out", out)
+    assert result.exit_code == 0, result.output
+    pairs = zip(rows(out), LOG, strict=True)
+    return np.mean([abs(float(row["probability"]) - one["click"]) for row, one in pairs])
+
+
+@pytest.mark.parametrize("name", SHAPES)
+def test_pair_counts_learn_an_interaction(tmp_path, name):
+    train(job := paired_job(tmp_path, **SHAPES[name]))
+    assert mean_error(job) < 0.2
+
+
+def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):
+    train(paired_job(tmp_path, LOG[:500], pairs="off"))
+    assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
+    train(job := paired_job(tmp_path))
+    before = mean_error(job)
+    assert admin("reshard", "--shards", 3, "--yes", "--target", tmp_path / "store").exit_code == 0
+    assert mean_error(job) == before < 0.2
+    train(job := paired_job(tmp_path, [*LOG, {**LOG[-1], "user": 99}], pairs="off"))
+    assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
+
+
+def test_a_restart_gives_the_same_model(tmp_path):
+    whole, _ = train(paired_job(tmp_path, store=None))
+    train(paired_job(tmp_path, LOG[:1_250]))
+    assert train(paired_job(tmp_path))[0] == whole
+
+
+def test_several_workers_share_the_counts(tmp_path):
+    for at in range(2):
+        (tmp_path / f"part{at}.jsonl").write_text("".join(f"{json.dumps(x)}\n" for x in LOG[at::2]))
+    source = {"format": "jsonl", "path": "part*.jsonl"}
+    trilith.Job(job := paired_job(tmp_path, source=source, train={"workers": 2})).train()
+    assert mean_error(job) < 0.2
+
+
+@pytest.mark.parametrize("changes", [{}, {"statistics": "auto"}], ids=["alone", "statistics"])
+def test_a_closed_loop_trains_on_the_served_counts_and_updates_them(tmp_path, monkeypatch, changes):
+    train(paired_job(tmp_path, **changes))
+    served, trained, candidates = [], [], [{"item": 0}, {"item": 1}]
+
+    def recorded(method, into):
+        def call(self, batch, *others):
+            into.extend(self.within(batch.dense).tolist())
+            return method(self, batch, *others)
+
+        return call
+
+    with trilith.Job(paired_job(tmp_path, **LOOP, **changes)).serve() as loop:
+        monkeypatch.setattr(PairCounts, "logged", recorded(PairCounts.logged, served))
+        monkeypatch.setattr(PairCounts, "as_served", recorded(PairCounts.as_served, trained))
+        low, high = loop.predict({"user": 0}, candidates, timeout_s=60.0).probabilities
+        assert low < 0.3 < 0.7 < high
+
+        def is_counted():
+            for _ in range(2):
+                loop.predict({"user": 99}, candidates, timeout_s=60.0)
+            loop.flush()
+            return len(served) > 4 and served[-1][-1] == 1
+
+        until(is_counted, "the server knows that the new user's pair has had a negative")
+        until(lambda: len(trained) == len(served), "all requests are trained on")
+    assert sorted(trained) == sorted(served)
+
+
+@pytest.mark.parametrize(
+    ("pairs", "message"),
+    [
+        ({"of": [["user", "itme"]]}, "found itme"),
+        ({"of": [["user", "user"]]}, "two different features"),
+        ({"boundaries": {"user": [1]}}, "not a numeric feature"),
+    ],
+)
+def test_invalid_pairs_are_rejected(tmp_path, pairs, message):
+    with pytest.raises(JobFileError, match=message):
+        train(paired_job(tmp_path, pairs=pairs))
