@@ -95,11 +95,12 @@ class _OpenStep:
 class _Variable:
     """A variable's weights, followed by its optimizer state, in one flat array."""
 
-    __slots__ = ("hyper", "moved", "spec", "step", "words")
+    __slots__ = ("example_hyper", "hyper", "moved", "spec", "step", "words")
 
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
         self.hyper = spec.optimizer.hyper()
+        self.example_hyper = spec.optimizer.per_example().hyper()
         self.words: F32 = np.zeros(
             spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
         )
@@ -238,13 +239,13 @@ class DenseStore:
             )
 
     def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
-        """Return a variable's spec, storage and hyperparameters, so that a kernel can update it in place.
+        """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.
 
         The storage holds the float32 weights, then the optimizer state. The variable is marked as changed.
         """
         variable = self._known(name)
         variable.moved, variable.step = True, None
-        return variable.spec, variable.words, variable.hyper
+        return variable.spec, variable.words, variable.example_hyper
 
     def seal(self) -> dict[str, DenseDelta]:
         """Return copies of the variables that changed since the previous call, and reset change tracking."""

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
 # For multi-label models: the learning rate summed over all features, and its bounds per feature.
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
+# AdaGrad's steps stop shrinking after about 10,000 updates.
+_DECAY = 1e-4
 # Stores from before the base rate was tracked. They also have other default optimizers.
 _EARLY_BIAS = Decision[float | None](0.0, "the store does not track the base rate")
 
@@ -59,6 +61,16 @@ class Defaults:
     def _shift(self) -> float:
         sampling = sampling_of(self.job)
         return 0.0 if sampling is None else sampling.shift
+
+    @property
+    def _keeps_adapting(self) -> bool:
+        given = self.job.settings.train.keep_adapting
+        return self.recipe.version > LEGACY_VERSION if given is None else given
+
+    def _with_decay(self, default: Optimizer) -> Optimizer:
+        if isinstance(default, AdaGrad) and self._keeps_adapting and not self._model.adds_evidence:
+            return replace(default, decay=_DECAY)
+        return default
 
     @property
     def supports_per_example(self) -> bool:
@@ -122,20 +134,31 @@ class Defaults:
         """Return a table's optimizer from the job file, or the default."""
         section = self.job.settings.tables.get(table)
         found = None if section is None else section.optimizer
-        found = found or self._of_store(table)
+        found = found or self._with_decay(self._row_default(table, layout))
+        if not isinstance(found, Kalman):
+            return found
+        has_floor = self.job.document.at(("tables", table, "optimizer", "variance_floor"))
+        floor = found.variance_floor if has_floor or self._keeps_adapting else 0.0
+        return replace(found, fields=max(1, layout.things), variance_floor=floor)
+
+    def _row_default(self, table: str, layout: FeatureLayout) -> Optimizer:
+        found = self._of_store(table)
         if found is None and self.loss.heads:
             # All features of an example correct the same error at once, so they share the rate.
             rate = _RATE_OF_ALL / max(1, layout.things)
             return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
-        found = found or self._by_model()
-        if isinstance(found, Kalman):
-            return replace(found, fields=max(1, layout.things))
-        return found
+        return found or self._by_model()
 
     def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
         """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
         if self.job.settings.dense.optimizer is not None:
             return self.job.settings.dense.optimizer
+        default = self._dense_default(variable, layout)
+        # A lone bias needs no decay, because the base rate and the IDs' weights follow a change.
+        is_bias = variable == LINEAR and not layout.dense_width
+        return default if is_bias else self._with_decay(default)
+
+    def _dense_default(self, variable: str, layout: FeatureLayout) -> Optimizer:
         if not self._model.predicts:
             return Sgd(learning_rate=1.0)
         if self.recipe.initial_bias == _EARLY_BIAS:

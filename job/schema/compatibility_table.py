@@ -80,7 +80,8 @@ REJECTED = {
         "labels": "a bandit has one label",
         "base": "a bandit cannot train on top of a base model",
         "dense.optimizer, train.initial_bias, tables.*.optimizer, tables.*.initializer, "
-        "features.*.learning_rate": "a bandit derives its step sizes and initial values from its uncertainty",
+        "features.*.learning_rate, "
+        "train.keep_adapting": "a bandit derives its step sizes and initial values from its uncertainty",
         "train.grain": "a bandit always trains on one example at a time",
         "train.replay, train.passes > 1, stages.passes > 1": "repeated examples would make a bandit overconfident",
         "regression": "a bandit needs a label that is 0 or 1; use positive_if instead",
@@ -97,7 +98,7 @@ REJECTED = {
         "events to the stream that `source` reads",
         "statistics": "a recommender keeps its own counts and histories",
         "base, dense.optimizer, serve.uncertainty, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
-        "features.*.table, features.*.slot, features.*.learning_rate, "
+        "features.*.table, features.*.slot, features.*.learning_rate, train.keep_adapting, "
         "features.*.in_requests": "a recommender has no embeddings or layers to configure",
         "train.replay, train.passes > 1, stages.passes > 1": "a recommender counts each event once",
         "train.max_drift": "workers that drift apart would read counts from an event's future",

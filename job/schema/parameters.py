@@ -34,7 +34,21 @@ _OPTIMIZER_SETTINGS: dict[str, tuple[str, float | bool]] = {
         1.0,
     ),
     "interaction": ("Prior variance of the logit's pairwise interaction terms.", 1.0),
-    "forgetting": ("Variance added at each occurrence, so that weights keep adapting.", 0.1),
+    "forgetting": ("Variance added at each occurrence, so that linear weights keep adapting.", 0.1),
+    "variance_floor": (
+        (
+            "Fraction of its initial variance that an embedding keeps. Near this floor, evidence of a change "
+            "raises the variance again. 0: the variance only shrinks."
+        ),
+        0.03,
+    ),
+    "decay": (
+        (
+            "Fraction of the accumulated squared gradients that each update forgets. For dense weights, 64 "
+            "per-example updates count as one."
+        ),
+        1e-4,
+    ),
     "redundancy": ("How much faster variances shrink with each additional feature.", 0.0),
     "gain_rate": ("How fast the step size of each feature adapts (per-example updates).", 1e-3),
     "learning_rate": ("Step size of the optimizer.", 0.1),

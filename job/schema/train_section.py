@@ -50,6 +50,12 @@ class TrainSection:
         256,
         default=None,
     )
+    keep_adapting: bool | None = key(
+        "Whether step sizes stop shrinking as the model ages. It sets the default `variance_floor` of "
+        "kalman, and the `decay` of default optimizers. null: true, except in stores of earlier releases.",
+        True,
+        default=None,
+    )
     initial_bias: float | None = key(
         "Initial prediction, as log-odds: -6.2 for one positive in 500. null: the positive rate "
         "observed so far.",

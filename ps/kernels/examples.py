@@ -17,6 +17,7 @@ from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.kalman import (
+    KALMAN_FLOOR,
     KALMAN_FORGETTING,
     KALMAN_GAIN_RATE,
     KALMAN_REDUNDANCY,
@@ -198,6 +199,7 @@ def learn_examples(
     height = columns.shape[0] // COLUMNS
     gain_rate = load(policies.hyper, KALMAN_GAIN_RATE)
     factor_variance = kalman_factor_variance(policies.hyper, 0, layout.width) if dim else _ZERO
+    variance_floor = load(policies.hyper, KALMAN_FLOOR) * factor_variance
     distances, slopes = by_field[:fields], by_field[fields:]
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
@@ -331,6 +333,7 @@ def learn_examples(
                 distances,
                 damped,
                 flat,
+                variance_floor,
                 factor_variance,
             )
         store(dense_grads, 0, damped)

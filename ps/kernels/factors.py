@@ -12,6 +12,7 @@ import numpy as np
 from trilith.base.arrays import F32, I64, Int
 from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.kalman import MATURE_VARIANCE, mature_variance, step_variance
 from trilith.ps.kernels.lanes import LANES, lane, lanes_of, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 
@@ -119,9 +120,13 @@ def step_vectors(
     distances: F32,
     damped: np.float32,
     flat: np.float32,
-    most_variance: np.float32,
+    floor: np.float32,
+    initial: np.float32,
 ) -> None:
-    """Apply the Kalman update to an example's embeddings and their variances. Call pool_vectors() first."""
+    """Apply the Kalman update to an example's embeddings and their variances. Call pool_vectors() first.
+
+    floor, initial: The variance floor and the initial variance of an embedding.
+    """
     dim = layout.width - 1
     sums_at = distances.shape[0] * dim
     for i in range(rows.shape[0]):
@@ -131,15 +136,26 @@ def step_vectors(
         value, f = load(values, i), load(field_of, i)
         variance_at = row * layout.stride + layout.state_at + 2
         variance = load(t.words, variance_at)
-        scale = variance * value * damped
+        rate = step_variance(variance, floor)
+        scale = rate * value * damped
         at, d = row * layout.stride + layout.weights_at + 1, np.int64(0)
+        products, dot = lanes_of(_ZERO), _ZERO
         while d + LANES <= dim:
             slopes = load_lanes(pooled, sums_at + d) - load_lanes(pooled, f * dim + d)
-            store_lanes(t.words, at + d, load_lanes(t.words, at + d) - lanes_of(scale) * slopes)
+            weights = load_lanes(t.words, at + d) - lanes_of(scale) * slopes
+            store_lanes(t.words, at + d, weights)
+            products = products + weights * slopes
             d += LANES
         while d < dim:
             slope = load(pooled, sums_at + d) - load(pooled, f * dim + d)
-            store(t.words, at + d, load(t.words, at + d) - scale * slope)
+            weight = load(t.words, at + d) - scale * slope
+            store(t.words, at + d, weight)
+            dot += weight * slope
             d += 1
-        seen = variance * value * value * flat * load(distances, f) / np.float32(dim)
-        store(t.words, variance_at, min(variance / (_ONE + seen), most_variance))
+        seen = rate * value * value * flat * load(distances, f) / np.float32(dim)
+        lowered = min(variance / (_ONE + seen), initial)
+        if lowered < MATURE_VARIANCE * floor:
+            dot += (lane(products, 0) + lane(products, 4)) + (lane(products, 2) + lane(products, 6))
+            dot += (lane(products, 1) + lane(products, 5)) + (lane(products, 3) + lane(products, 7))
+            lowered = mature_variance(variance, lowered, value * damped * dot, _ONE, floor, initial)
+        store(t.words, variance_at, lowered)

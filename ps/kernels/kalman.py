@@ -16,7 +16,7 @@ from trilith.ps.kernels.sums import sum_of_squares
 
 # Indices into the packed hyperparameters: initial variance of the linear weight and of embedding products;
 # variance added per occurrence (in units of the squared initial variance); speed-up of variance decay;
-# adaptation rate of the gains; rows per example.
+# adaptation rate of the gains; rows per example; variance floor of embeddings, relative to the initial variance.
 (
     KALMAN_WEIGHT,
     KALMAN_PRODUCT,
@@ -24,12 +24,21 @@ from trilith.ps.kernels.sums import sum_of_squares
     KALMAN_REDUNDANCY,
     KALMAN_GAIN_RATE,
     KALMAN_FIELDS,
-) = range(6)
+    KALMAN_FLOOR,
+) = range(7)
 
 _ZERO = np.float32(0.0)
 _ONE = np.float32(1.0)
+_HALF = np.float32(0.5)
 # p (1 - p), the curvature of the logistic loss of one example, is at most this.
 _MOST_CURVATURE = np.float32(0.25)
+# In multiples of the floor: the variance below which an embedding is mature, and its variance on maturing.
+MATURE_VARIANCE, _ON_MATURING = np.float32(4.0), np.float32(2.5)
+# A log-likelihood ratio of 6 spans the mature range. At 5, false alarms are four times as frequent.
+_RISE_PER_EVIDENCE = np.float32((MATURE_VARIANCE - 1) / 6)
+# The floor raises a variance by at most this fraction per example. If examples are very informative, a
+# hard floor would make an embedding forget all but the last few.
+_LARGEST_RECOVERY = np.float32(5e-4)
 
 
 @inlined
@@ -39,6 +48,43 @@ def kalman_factor_variance(hyper: np.ndarray, h_at: Int, width: Int) -> np.float
     It is chosen so that the dot product of two embeddings has the variance KALMAN_PRODUCT.
     """
     return np.float32(math.sqrt(load(hyper, h_at + KALMAN_PRODUCT) / np.float32(width - 1)))
+
+
+@inlined
+def step_variance(variance: np.float32, floor: np.float32) -> np.float32:
+    """Return the variance that scales an embedding's step, without a mature embedding's evidence of a change.
+
+    A step that grew with this evidence would inflate embeddings if errors alternate in sign, as within a slate.
+    """
+    return min(variance, floor) if variance < MATURE_VARIANCE * floor else variance
+
+
+@inlined
+def mature_variance(
+    variance: np.float32,
+    lowered: np.float32,
+    alignment: np.float32,
+    count: np.float32,
+    floor: np.float32,
+    initial: np.float32,
+) -> np.float32:
+    """Return the next variance of a mature embedding, which rises with evidence of a change (ADR 0121).
+
+    The height above the floor is a CUSUM statistic (Page 1954) for the hypothesis that half of the embedding
+    would predict better. If it leaves the mature range, the variance restarts at half its initial value.
+
+    variance, lowered: The variance before and after the filter's update on `count` examples.
+    alignment: The dot product of the gradient and the updated embedding. Before the update, the noise of
+        earlier steps would count as evidence.
+    """
+    if variance >= MATURE_VARIANCE * floor:
+        return min(lowered, _ON_MATURING * floor)
+    least = min(lowered * (_ONE + _LARGEST_RECOVERY * count), floor)
+    # The loss that halving saves, to first and then second order. The latter peaks where the former is 1.
+    saved = min(_HALF * alignment, _ONE)
+    evidence = saved - _HALF * saved * saved if variance >= floor else _ZERO
+    raised = max(lowered + _RISE_PER_EVIDENCE * floor * evidence, least)
+    return raised if raised < MATURE_VARIANCE * floor else _HALF * initial
 
 
 @inlined
@@ -73,10 +119,20 @@ def kalman(
     if width > 1:
         variance = load(words, s_at + 2)
         squares = sum_of_squares(grads, g_at + 1, width - 1)
-        scale = variance / (together + variance * squares)
+        initial = kalman_factor_variance(hyper, h_at, width)
+        floor = load(hyper, h_at + KALMAN_FLOOR) * initial
+        rate = step_variance(variance, floor)
+        scale = rate / (together + rate * squares)
         for i in range(1, width):
             store(words, w_at + i, load(words, w_at + i) - scale * load(grads, g_at + i))
-        store(words, s_at + 2, variance / (_ONE + variance * squares / np.float32(width - 1)))
+        lowered = variance / (_ONE + rate * squares / np.float32(width - 1))
+        if lowered < MATURE_VARIANCE * floor:
+            alignment = _ZERO
+            for i in range(1, width):
+                alignment += load(words, w_at + i) * load(grads, g_at + i)
+            examples = np.float32(count)
+            lowered = mature_variance(variance, lowered, alignment, examples, floor, initial)
+        store(words, s_at + 2, lowered)
 
 
 @inlined

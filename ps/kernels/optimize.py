@@ -87,6 +87,14 @@ def _momentum(
 
 
 @inlined
+def _accumulated(
+    squares: np.float32, added: np.float32, initial: np.float32, decay: np.float32
+) -> np.float32:
+    """Return AdaGrad's next sum of squares. It decays toward its initial value, which bounds the step size."""
+    return min(squares + (added - decay * _settled(squares - initial)), _LARGEST)
+
+
+@inlined
 def _adagrad(
     words: np.ndarray,
     w_at: Int,
@@ -98,10 +106,10 @@ def _adagrad(
     h_at: Int,
 ) -> None:
     rate = load(hyper, h_at)
-    epsilon = load(hyper, h_at + 2)
+    initial, epsilon, decay = load(hyper, h_at + 1), load(hyper, h_at + 2), load(hyper, h_at + 3)
     for i in range(width):
         gradient = load(grads, g_at + i)
-        squares = min(load(words, s_at + i) + gradient * gradient, _LARGEST)
+        squares = _accumulated(load(words, s_at + i), gradient * gradient, initial, decay)
         store(words, s_at + i, squares)
         step = rate * gradient / (math.sqrt(squares) + epsilon)
         store(words, w_at + i, load(words, w_at + i) - step)
@@ -119,7 +127,7 @@ def _rowwise_adagrad(
     h_at: Int,
 ) -> None:
     mean = sum_of_squares(grads, g_at, width) / np.float32(width)
-    squares = min(load(words, s_at) + mean, _LARGEST)
+    squares = _accumulated(load(words, s_at), mean, load(hyper, h_at + 1), load(hyper, h_at + 3))
     store(words, s_at, squares)
     rate = load(hyper, h_at)
     scale = math.sqrt(squares) + load(hyper, h_at + 2)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -15,6 +15,7 @@ from trilith.ps.optimizers.spec import (
     Optimizer,
     check_decay,
     check_denominator,
+    check_fraction,
     check_rate,
     packed,
 )
@@ -22,60 +23,71 @@ from trilith.ps.optimizers.spec import (
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
+# A dense variable's decay is meant for batches, so this many per-example steps count as one update.
+_EXAMPLES_PER_UPDATE = 64
+
 
 @dataclass(frozen=True, slots=True)
-class AdaGrad(Optimizer):
-    """AdaGrad: a += g^2; w -= learning_rate * g / (sqrt(a) + epsilon).
+class _AdaGradBase(Optimizer):
+    """The settings of both forms of AdaGrad.
 
-    Duchi, Hazan and Singer 2011, diagonal form. State: a, one per coordinate.
+    decay: Each update subtracts decay * (a - initial_accumulator) from the accumulator a, much like RMSProp.
     """
 
     learning_rate: float = 0.05
     initial_accumulator: float = 0.1
     epsilon: float = 1e-8
-
-    kind: ClassVar[int] = optimize.ADAGRAD
-    name: ClassVar[str] = "adagrad"
+    decay: float = 0.0
 
     def __post_init__(self) -> None:
         check_rate(self.name, "learning_rate", self.learning_rate)
         check_denominator(self.name, self.initial_accumulator, self.epsilon)
+        check_fraction(self.name, "decay", self.decay)
+
+    def __setstate__(self, values: list[float]) -> None:
+        # Pickles of earlier releases have no decay.
+        _AdaGradBase.__init__(self, *values)
+
+    def hyper(self) -> F32:
+        return packed(self.learning_rate, self.initial_accumulator, self.epsilon, self.decay)
+
+    def per_example(self) -> Optimizer:
+        return replace(self, decay=self.decay / _EXAMPLES_PER_UPDATE)
+
+
+class AdaGrad(_AdaGradBase):
+    """AdaGrad: a += g^2; w -= learning_rate * g / (sqrt(a) + epsilon).
+
+    Duchi, Hazan and Singer 2011, diagonal form. State: a, one per coordinate.
+    """
+
+    __slots__ = ()
+
+    kind: ClassVar[int] = optimize.ADAGRAD
+    name: ClassVar[str] = "adagrad"
 
     def state_width(self, width: int) -> int:
         return width
-
-    def hyper(self) -> F32:
-        return packed(self.learning_rate, self.initial_accumulator, self.epsilon)
 
     def evidence(self, state: F32) -> F32:
         evidence: F32 = np.maximum(state[:, 0] - np.float32(self.initial_accumulator), 0)
         return evidence
 
 
-@dataclass(frozen=True, slots=True)
-class RowwiseAdaGrad(Optimizer):
+class RowwiseAdaGrad(_AdaGradBase):
     """AdaGrad by row: a += mean(g^2) over the row; w -= learning_rate * g / (sqrt(a) + epsilon).
 
     The exact row-wise AdaGrad of DLRM and FBGEMM (Mudigere et al. 2022, section 4.1.4). State: a,
     one float per row.
     """
 
-    learning_rate: float = 0.05
-    initial_accumulator: float = 0.1
-    epsilon: float = 1e-8
+    __slots__ = ()
 
     kind: ClassVar[int] = optimize.ROWWISE_ADAGRAD
     name: ClassVar[str] = "rowwise_adagrad"
 
-    def __post_init__(self) -> None:
-        check_rate(self.name, "learning_rate", self.learning_rate)
-        check_denominator(self.name, self.initial_accumulator, self.epsilon)
-
     def state_width(self, width: int) -> int:  # noqa: ARG002
         return 1
-
-    def hyper(self) -> F32:
-        return packed(self.learning_rate, self.initial_accumulator, self.epsilon)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.errors import SpecError
 from trilith.ps.kernels import optimize
 from trilith.ps.kernels.kalman import KALMAN_REDUNDANCY, KALMAN_WEIGHT
-from trilith.ps.optimizers.spec import Optimizer, check_penalty, check_rate, packed
+from trilith.ps.optimizers.spec import Optimizer, check_fraction, check_penalty, check_rate, packed
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -37,9 +37,11 @@ class Kalman(Optimizer):
 
     variance: The prior variance of a logit, divided equally among the `fields` features.
     interaction: The prior variance of the embedding dot products.
-    forgetting: The variance added back per occurrence, so that the model keeps adapting.
+    forgetting: The variance added back per occurrence, so that the first weight keeps adapting.
     redundancy: Shrinks variances faster with more features, because features carry overlapping information.
     gain_rate: The rate at which per-example training adapts each feature's step size (IDBD, Sutton 1992).
+    variance_floor: The fraction of its initial variance that an embedding keeps. Near the floor, evidence of a
+        change raises the variance again (ps.kernels.kalman.mature_variance).
     """
 
     variance: float = 2.0
@@ -48,6 +50,7 @@ class Kalman(Optimizer):
     redundancy: float = 0.125
     gain_rate: float = 3e-4
     fields: int = 8
+    variance_floor: float = 0.01
 
     kind: ClassVar[int] = optimize.KALMAN
     name: ClassVar[str] = "kalman"
@@ -56,6 +59,7 @@ class Kalman(Optimizer):
     def __post_init__(self) -> None:
         check_rate(self.name, "variance", self.variance)
         check_rate(self.name, "interaction", self.interaction)
+        check_fraction(self.name, "variance_floor", self.variance_floor)
         for key in ("forgetting", "redundancy", "gain_rate"):
             check_penalty(self.name, key, getattr(self, key))
         if not 1 <= self.fields <= _LARGEST_FIELDS:
@@ -68,7 +72,7 @@ class Kalman(Optimizer):
         return 2 if width == 1 else 3
 
     def hyper(self) -> F32:
-        """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.optimize."""
+        """Return the hyperparameters in the order of the KALMAN_* indexes in ps.kernels.kalman."""
         pairs = max(self.fields * (self.fields - 1) / 2, 1.0)
         return packed(
             self.variance / self.fields,
@@ -77,6 +81,7 @@ class Kalman(Optimizer):
             max(1.0, 1.0 + self.redundancy * (self.fields - 2)),
             self.gain_rate,
             self.fields,
+            self.variance_floor,
         )
 
     def evidence(self, state: F32) -> F32:

@@ -64,6 +64,10 @@ class Optimizer(ABC):
         """Return a weight's prior variance, such that the logit of `fields` weights has variance 2."""
         return 2.0 / fields
 
+    def per_example(self) -> Optimizer:
+        """Return the equivalent optimizer for a dense variable that takes a step after every example."""
+        return self
+
     def with_learning_rate(self, learning_rate: float) -> Self:
         """Return a copy with another learning rate, for a per-slot override. Raises SpecError."""
         mine: Any = self
@@ -113,6 +117,12 @@ def check_penalty(owner: str, key: str, strength: float) -> None:
         raise SpecError(
             f"{owner}: {key} is {strength!r}; set it between 0 (off) and {_LARGEST_PENALTY:g}"
         )
+
+
+def check_fraction(owner: str, key: str, fraction: float) -> None:
+    """Raise SpecError if a setting that must be a small fraction is outside [0, 0.1]."""
+    if not 0.0 <= fraction <= 0.1:
+        raise SpecError(f"{owner}: {key} is {fraction!r}; set it between 0 (off) and 0.1")
 
 
 def check_decay(owner: str, key: str, decay: float) -> None:

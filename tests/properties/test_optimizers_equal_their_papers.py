@@ -28,11 +28,12 @@ def numbers(least: float, most: float) -> st.SearchStrategy[float]:
 
 rates = numbers(2.0**-10, 1.0)
 penalties = st.just(0.0) | numbers(2.0**-10, 2.0)
+decays = st.just(0.0) | numbers(2.0**-14, 2.0**-4)
 optimizers: st.SearchStrategy[Optimizer] = st.one_of(
     st.builds(Sgd, rates),
     st.builds(Momentum, rates, numbers(0.0, 0.9375), st.booleans()),
-    st.builds(AdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5)),
-    st.builds(RowwiseAdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5)),
+    st.builds(AdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5), decays),
+    st.builds(RowwiseAdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5), decays),
     st.builds(Adam, rates, st.floats(0.0, 0.99), st.floats(0.0, 0.9999), numbers(2.0**-30, 0.5)),
     st.builds(FtrlProximal, rates, numbers(0.125, 2.0), penalties, penalties),
     st.builds(GroupLassoFtrl, rates, numbers(0.125, 2.0), penalties, penalties, penalties),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from tests.ps.optimizer_reference import embedding_rate, embedding_variance
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.losses import (
@@ -47,13 +48,14 @@ def shard_of(dim: int, slots: tuple[SlotPolicy, ...] = ()) -> Shard:
 
 @dataclass
 class Row:
-    """One fid: weight, vector, variance of the weight, its trace, variance of the vector."""
+    """One fid: weight, vector, variance of the weight, its trace, current and initial variance of the vector."""
 
     w: float
     v: F64
     variance: float
     trace: float
     spread: float
+    initial: float
 
 
 @dataclass
@@ -83,7 +85,7 @@ class Filter:
             first = SPEC.variance / SPEC.fields
             pairs = SPEC.fields * (SPEC.fields - 1) / 2
             spread = math.sqrt(SPEC.interaction / pairs / self.dim) if self.dim else 0.0
-            self.rows[fid] = Row(weights[0], weights[1:], first, 0.0, spread)
+            self.rows[fid] = Row(weights[0], weights[1:], first, 0.0, spread, spread)
         return self.rows[fid]
 
     def learn(
@@ -204,8 +206,11 @@ class Filter:
                 added = SPEC.forgetting / SPEC.fields * first**2 * fading * x**2
                 r.variance = min(r.variance / (1 + redundancy * seen) + added, first)
                 if self.dim:
-                    r.v -= r.spread * x * damped * (total - pooled[f])
-                    r.spread /= 1 + r.spread * x**2 * flat * distances[f] / self.dim
+                    rate = embedding_rate(SPEC, r.initial, r.spread)
+                    r.v -= rate * x * damped * (total - pooled[f])
+                    lowered = r.spread / (1 + rate * x**2 * flat * distances[f] / self.dim)
+                    alignment = x * damped * float(r.v @ (total - pooled[f]))
+                    r.spread = embedding_variance(SPEC, r.initial, r.spread, lowered, alignment)
         gradient = damped * ones
         self.squares += gradient**2
         self.dense -= AdaGrad().learning_rate * gradient / np.sqrt(self.squares)

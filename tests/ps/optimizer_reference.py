@@ -53,7 +53,7 @@ def adagrad(spec: AdaGrad, start: F64) -> Step:
     w, a = start.copy(), np.full_like(start, spec.initial_accumulator)
 
     def step(g: F64) -> F64:
-        a[:] = a + g**2
+        a[:] = a + g**2 - spec.decay * (a - spec.initial_accumulator)
         w[:] = w - spec.learning_rate * g / (np.sqrt(a) + spec.epsilon)
         return w
 
@@ -66,7 +66,7 @@ def rowwise_adagrad(spec: RowwiseAdaGrad, start: F64) -> Step:
 
     def step(g: F64) -> F64:
         nonlocal a
-        a += float(np.mean(g**2))
+        a += float(np.mean(g**2)) - spec.decay * (a - spec.initial_accumulator)
         w[:] = w - spec.learning_rate * g / (math.sqrt(a) + spec.epsilon)
         return w
 
@@ -132,6 +132,25 @@ def group_lasso_ftrl(spec: GroupLassoFtrl, start: F64) -> Step:
     return step
 
 
+def embedding_rate(spec, initial, variance):
+    """Return the variance that scales an embedding's step."""
+    floor = spec.variance_floor * initial
+    return floor if floor < variance < 4 * floor else variance
+
+
+def embedding_variance(spec, initial, before, lowered, alignment, count=1):
+    """Return an embedding's variance after a step that lowered it (ADR 0121)."""
+    floor = spec.variance_floor * initial
+    if before >= 4 * floor:
+        return lowered if lowered >= 4 * floor else min(lowered, 2.5 * floor)
+    least = min(lowered * (1 + count / 2_000), floor)
+    if before < floor:
+        return least
+    saved = min(alignment / 2, 1)
+    evidence = 6 * (lowered - floor) / (3 * floor) + saved - saved**2 / 2
+    return initial / 2 if evidence >= 6 else max(floor + 3 * floor * evidence / 6, least)
+
+
 def kalman(spec: Kalman, start: F64, count: int = 1) -> Step:
     """Gradients summed over `count` examples of `fields` weights each; see ps.optimizers.kalman.
 
@@ -142,7 +161,7 @@ def kalman(spec: Kalman, start: F64, count: int = 1) -> Step:
     pairs = max(spec.fields * (spec.fields - 1) / 2, 1)
     faster = max(1.0, 1.0 + spec.redundancy * (spec.fields - 2))
     variance = first
-    others = math.sqrt(spec.interaction / pairs / max(len(w) - 1, 1))
+    others = initial = math.sqrt(spec.interaction / pairs / max(len(w) - 1, 1))
 
     def step(g: F64) -> F64:
         nonlocal variance, others
@@ -150,10 +169,12 @@ def kalman(spec: Kalman, start: F64, count: int = 1) -> Step:
         damping = 1 + spec.fields * variance * curvature
         w[0] -= variance / damping * g[0]
         squares = float(g[1:] @ g[1:])
-        w[1:] -= others / (damping + others * squares) * g[1:]
+        rate = embedding_rate(spec, initial, others)
+        w[1:] -= rate / (damping + rate * squares) * g[1:]
         forgotten = spec.forgetting / spec.fields * first**2 * curvature
         variance = min(variance / (1 + faster * variance * curvature) + forgotten, first)
-        others /= 1 + others * squares / max(len(w) - 1, 1)
+        lowered = others / (1 + rate * squares / max(len(w) - 1, 1))
+        others = embedding_variance(spec, initial, others, lowered, float(g[1:] @ w[1:]), count)
         return w
 
     return step

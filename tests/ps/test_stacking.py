@@ -117,3 +117,10 @@ def test_rare_labels_with_unusual_inputs_do_not_make_it_overshoot():
         add_terms(x[is_unusual], columns, terms, found)
         assert -8 < found.min() <= found.max() < 3
     assert found.min() > -3
+
+
+def test_old_examples_fade(monkeypatch):
+    monkeypatch.setattr("trilith.ps.optimizers.stacking._HORIZON", 2e4)
+    x, logits, _, labels = stream(260_000)
+    x[:200_000, :2] = x[:200_000, 1::-1]  # The old examples have the opposite effect.
+    assert excess_loss(fitted(x, logits, labels).weights) < 0.5

@@ -39,3 +39,11 @@ def test_the_ranker_learns_a_choice_that_no_linear_model_can():
     scores = RANKER.train(parameters, x, offsets, targets, np.ones(4_000, np.float32))
     is_first = offsets[:-1] + scores.reshape(-1, 10).argmax(axis=1) == targets
     assert is_first[:16].mean() < 0.4 < 0.8 < is_first[-500:].mean()
+
+
+def test_old_gradients_fade_so_that_steps_stop_shrinking():
+    x, parameters = inputs(np.random.default_rng(0), 16_000), RANKER.dense_shape(1).initial.copy()
+    offsets = np.arange(0, 16_001, 2)
+    parameters[:, 65:] = 1e6
+    RANKER.train(parameters, x, offsets, offsets[:-1], np.ones(8_000, np.float32))
+    assert parameters[:, 65:].max() < 0.92e6

@@ -1,0 +1,189 @@
+"""Old embeddings and dense weights follow a change, with every way of updating them."""
+
+from collections import deque
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.e2e.jobs import job_text
+from tests.ps.kalman_reference import Filter, Log, shard_of
+from trilith.base.errors import SpecError
+from trilith.job import parse_job
+from trilith.job.plan import TrainedModel
+from trilith.job.planner import resolve
+from trilith.ps.client import RoutingClient
+from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.initializers import Initializer
+from trilith.ps.messages import WITH_STATE, ExamplePush, Origin, Push, RowGradients
+from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
+from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.store.description import describe
+from trilith.ps.stream import Span
+from trilith.ps.table import TableSpec
+from trilith.ps.working_copy import WorkingCopy
+
+IDS, DIM, BATCH = 40, 9, 256
+FIDS = np.arange(2 * IDS, dtype=np.uint64)
+VECTORS = np.random.default_rng(0).normal(0, 0.6, (2 * IDS, DIM)).astype(np.float32)
+VECTORS[:, 2:-2] = 0
+CHANGED = np.vstack([VECTORS[:IDS], VECTORS[IDS:][::-1]])
+INITIAL_VARIANCE = (2 / DIM) ** 0.5
+
+
+def per_example(shard):
+    return shard.learn_examples
+
+
+def per_batch(shard):
+    def train(examples):
+        rows = shard.table("t").pull(examples.fids).reshape(BATCH, 2, -1)
+        logits = rows[:, :, 0].sum(axis=1) + rows[:, :, 1:].prod(axis=1).sum(axis=1)
+        predictions = 1 / (1 + np.exp(-logits))
+        rows[:, :, 0] = 1
+        each = (predictions - examples.labels)[:, None, None] * rows[:, ::-1]
+        uses = FIDS[:, None] == examples.fids
+        sums = RowGradients(
+            FIDS, uses @ each.reshape(2 * BATCH, -1), uses.sum(axis=1, dtype=np.uint32)
+        )
+        shard.push(Push(examples.spans, 0, rows={"t": sums}))
+        return predictions
+
+    return train
+
+
+def four_workers(shard):
+    copy, client, waiting = WorkingCopy([shard.spec], "t"), RoutingClient([shard]), deque()
+
+    def train(examples):
+        fids, counts = np.unique(examples.fids, return_counts=True)
+        pulled = client.begin_pull({"t" + WITH_STATE: fids}, dense=True).result()
+        copy.table.rows.refill(fids, pulled.rows["t" + WITH_STATE])
+        examples = replace(examples, origin=Origin((0,), 1.0, 2))
+        predictions, push = copy.train(examples, fids, counts.astype(np.uint32), pulled.dense)
+        waiting.append(push)
+        if len(waiting) == 4:
+            client.push(waiting.popleft())
+        return predictions
+
+    return train
+
+
+def trained(trainer, truth, variance, batches=200, **settings):
+    """Train embeddings that start at VECTORS. Return the squared error and their relative variances."""
+    table = TableSpec("t", 1 + DIM, Kalman(fields=2, forgetting=0, **settings), Initializer())
+    dense = DenseSpec("linear", (1,), AdaGrad()), DenseSpec(GAINS, (3, 2), Sgd())
+    shard = Shard(ShardSpec("m", (table,), dense))
+    state = np.tile(np.float32([0.02, 0, variance * INITIAL_VARIANCE]), (2 * IDS, 1))
+    shard.table("t").upsert(
+        FIDS, np.pad(VECTORS, ((0, 0), (1, 0))), state, np.zeros(2 * IDS, np.uint32)
+    )
+    train, random, errors = trainer(shard), np.random.default_rng(1), []
+    for at in range(batches):
+        pairs = random.integers([0, IDS], [IDS, 2 * IDS], (BATCH, 2))
+        rates = 1 / (1 + np.exp(-truth[pairs].prod(axis=1).sum(axis=1)))
+        examples = ExamplePush(
+            (Span("p", at, at + 1),),
+            event_ts_us=0,
+            ingest_us=0,
+            generation=0,
+            table="t",
+            dense="linear",
+            fids=FIDS[pairs.ravel()],
+            offsets=2 * np.arange(BATCH + 1),
+            values=None,
+            inputs=np.empty((BATCH, 0), np.float32),
+            labels=np.float32(random.random(BATCH) < rates),
+            fields=2,
+        )
+        errors.append((train(examples) - rates) ** 2)
+    return np.mean(errors[batches // 2 :]), shard.table("t").export().state[:, 2] / INITIAL_VARIANCE
+
+
+@pytest.mark.parametrize("trainer", [per_example, per_batch, four_workers])
+def test_old_embeddings_follow_a_change_as_fast_as_young_ones(trainer):
+    young, _ = trained(trainer, CHANGED, 0.07, variance_floor=0)
+    frozen, _ = trained(trainer, CHANGED, 0.01, variance_floor=0)
+    old, _ = trained(trainer, CHANGED, 0.01)
+    print("XX", young, frozen, old)
+    assert old < 1.25 * young < frozen / 2
+
+
+@pytest.mark.parametrize("trainer", [per_example, per_batch, four_workers])
+def test_variances_stay_near_the_floor_without_a_change(trainer):
+    _, variances = trained(trainer, VECTORS, 0.01)
+    assert 0.01 < variances.mean() < 0.02
+
+
+@pytest.mark.parametrize("trainer", [per_example, per_batch])
+def test_embeddings_that_aged_without_a_floor_recover_gradually(trainer):
+    assert trained(trainer, VECTORS, 0.004, batches=50)[1].max() < 0.005
+    assert trained(trainer, VECTORS, 0.004, batches=500)[1].min() > 0.009
+
+
+@pytest.mark.parametrize("trainer", [per_example, per_batch])
+def test_the_floor_does_not_affect_young_embeddings(trainer):
+    np.testing.assert_equal(
+        trained(trainer, CHANGED, 1, 50), trained(trainer, CHANGED, 1, 50, variance_floor=0)
+    )
+
+
+@pytest.mark.parametrize("dim", [4, 19])
+def test_mature_embeddings_train_like_the_reference(dim):
+    log, shard, reference = (
+        Log(dim, 200, ragged=True, weighted=True),
+        shard_of(dim),
+        Filter(dim, shard_of(dim)),
+    )
+    examples = log.examples(0, log.size)
+    fids = np.unique(examples.fids)
+    rows = [reference.row(fid) for fid in fids.tolist()]
+    for row, share in zip(rows, np.linspace(0.005, 0.0401, len(rows)), strict=True):
+        row.v, row.spread = 5 * row.v, share * row.initial
+    weights = np.float32([[row.w, *row.v] for row in rows])
+    state = np.float32([[row.variance, row.trace, row.spread] for row in rows])
+    shard.table("t").upsert(fids, weights, state, np.zeros(len(fids), np.uint32))
+    shard.learn_examples(examples)
+    for example in zip(
+        log.fields, log.inputs, log.labels.tolist(), log.weights.tolist(), strict=True
+    ):
+        reference.learn(*example)
+    found = shard.table("t").export()
+    assert any(row.spread > row.initial / 4 for row in rows)
+    np.testing.assert_allclose(
+        found.state[found.fids.argsort(), 2], [row.spread for row in rows], rtol=1e-3
+    )
+
+
+def test_decay_stops_the_growth_of_a_dense_accumulator():
+    store = DenseStore([DenseSpec("d", (2,), AdaGrad(decay=0.05))], seed=0)
+    for _ in range(300):
+        store.apply({"d": np.float32([1, 0])})
+    np.testing.assert_allclose(store.export()["d"].state, [20.1, 0.1], rtol=1e-5)
+    np.testing.assert_array_equal(store.lend("d")[2], AdaGrad(decay=0.05 / 64).hyper())
+
+
+@pytest.mark.parametrize(("optimizer", "key"), [(AdaGrad, "decay"), (Kalman, "variance_floor")])
+@pytest.mark.parametrize("value", [-0.01, 0.999, float("nan")])
+def test_a_fraction_out_of_range_is_rejected(optimizer, key, value):
+    with pytest.raises(SpecError, match=key):
+        optimizer(**{key: value})
+
+
+@pytest.mark.parametrize(
+    ("is_released", "given", "adapts"),
+    [(False, None, True), (False, False, False), (True, None, False), (True, True, True)],
+)
+def test_new_stores_keep_adapting_and_released_stores_can_opt_in(is_released, given, adapts):
+    def plan_with(**train):
+        return resolve(
+            parse_job(job_text(model={"kind": "deepfm"}, tables={}, dense={}, train=train))
+        )
+
+    plan, stored = plan_with(keep_adapting=given), describe(plan_with(keep_adapting=False).shards)
+    if is_released:
+        plan = plan.fitted(TrainedModel(replace(stored, recipe=None)))
+    [shard] = plan.shards
+    [layer] = (one for one in shard.dense if one.name == "mlp.0.weight")
+    assert (shard.tables[0].optimizer.variance_floor > 0) == (layer.optimizer.decay > 0) == adapts
+    assert replace(describe(plan.shards), recipe=None) == replace(stored, recipe=None)
