@@ -80,6 +80,7 @@ statistics.mean: [z]
 tables.*.initializer: {kind: zeros}
 tables.*.optimizer: {kind: kalman}
 train.grain: batch
+train.keep_adapting: true
 train.max_unusable: 0.5
 train.metrics.group_by: [user]
 train.metrics.impression: user
