@@ -45,12 +45,14 @@ def underperformance(
     found = together(recent) if len(recent) >= _LEAST_WINDOWS else total
     found = found if found.examples >= _LEAST_EXAMPLES else total
     share = found.share_of_baseline
-    if found.examples < _LEAST_EXAMPLES or share is None or share <= 1:
+    is_floored = metrics.shrunk > total.examples / 2
+    if found.examples < _LEAST_EXAMPLES or share is None or (share <= 1 and not is_floored):
         return None
-    return Underperformance(
-        f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples",
-        _likely_cause(found, total.examples, skew, plan, in_one_process=in_one_process),
-    )
+    text = f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples"
+    if is_floored:
+        text = "The model was losing to the base-rate baseline, so train.floor shrank most of its predictions"
+    cause = _likely_cause(found, total.examples, skew, plan, in_one_process=in_one_process)
+    return Underperformance(text, cause)
 
 
 def _likely_cause(

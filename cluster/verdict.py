@@ -30,6 +30,7 @@ _LEAST_COMPARED = 500
 _LEAST_REQUESTS = 100
 # The order of the rows explains this share of the variance of labels that are sorted, or come in blocks.
 _SORTED, _IN_BLOCKS = 0.95, 0.5
+_OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
 _COPIES = (
     "many rows repeat rows that the model has already trained on; remove the copies, and use "
     "`passes` for epochs or `weight` for oversampling"
@@ -71,27 +72,30 @@ def judge(metrics: ProgressiveMetrics) -> Verdict:
     now = latest if latest is not None and latest.share_of_baseline is not None else total
     is_good, was_good = (own < other for own, other in map(_losses, (now, total)))
     baseline = "the base-rate baseline" if total.errors is None else "the mean baseline"
+    notes = _calibration(now, total)
+    if (share := min(metrics.shrunk / total.examples, 1)) > _OFTEN_SHRUNK:
+        notes += f" The model was losing to the base rate, so train.floor shrank {share:.0%} of its predictions."
     if is_good and not was_good:
         text = (
             f"Worse than {baseline} in total ({_compared(total)}), better over the latest half "
             f"({_compared(now)})."
         )
-        return Verdict(None, text + _calibration(now, total))
+        return Verdict(None, text + notes)
     if was_good and not is_good:
         text = (
             f"WORSE THAN {baseline.upper()} over the latest half ({_compared(now)}), better in total "
             f"({_compared(total)})."
         )
-        return Verdict(False, text + _calibration(now, total))
+        return Verdict(False, text + notes)
     count, own, other, margin = metrics.running.losses()
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
     is_known = count >= min(total.examples, _LEAST_COMPARED)
     gain, compared = _losses(total)[1] - _losses(total)[0], _compared(total)
-    if is_good and is_known and not metrics.served and other - own < gain:
+    is_closer = other - own < gain if is_good else abs(other - own) <= margin < -gain
+    if is_closer and is_known and not metrics.served:
         gain, compared = other - own, f"{_compared(total, (own, other))} for a running average"
     of = "" if total.errors is None else " in squared error"
     compared += f" (gain{of} {gain:.3g} ± {margin:.2g})" if is_known else ""
-    notes = _calibration(now, total)
     if is_known and (gain if is_good else -gain) <= margin:
         return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
     if is_good:

@@ -81,6 +81,7 @@ class ModelRecipe(Struct, frozen=True):
     stacking: Decision[bool] = Decision(False)
     initial_bias: Decision[float | None] = Decision(None)
     pairs: Decision[int | None] = Decision(None)
+    floor: Decision[bool] = Decision(False)
 
 
 @dataclass(frozen=True, slots=True)

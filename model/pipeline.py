@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
+from trilith.model.floor import FloorStage
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import BaseRate, Normaliser
@@ -45,6 +46,7 @@ STAGES: list[type[Stage]] = [
     BaseModelStage,
     StackingStage,
     CalibrationStage,
+    FloorStage,
 ]
 
 
@@ -76,6 +78,9 @@ class Pipeline:
             elif issubclass(kind, OutputStage):
                 for one in corrected:
                     self.outputs.append(LabelStage(kind(spec), heads, one) if heads else kind(spec))
+        # Training runs the floors apart from the other output stages, because the guard needs their input.
+        self.floors = [stage for stage in self.outputs if stage.name == FloorStage.name]
+        self.corrections = [stage for stage in self.outputs if stage not in self.floors]
         self.core, self.core_layout = make_core(layout), layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         # A core may have a fast path that processes the features that candidates share only once.
@@ -113,14 +118,14 @@ class Pipeline:
         return numbers
 
     def finish(
-        self, logits: F32, inputs: Inputs, updated: Container[str] = ()
+        self, logits: F32, inputs: Inputs, updated: Container[str] = (), *, floors: bool = False
     ) -> tuple[F32, dict[str, F32]]:
-        """Return a training batch's final logits, and the updates of the output stages.
+        """Return a training batch's logits after the corrections, or else the `floors`, and those stages' updates.
 
         updated: The variables that already have their update for this batch.
         """
         updates: dict[str, F32] = {}
-        for stage in self.outputs:
+        for stage in self.floors if floors else self.corrections:
             if stage.variable not in updated:
                 updates |= stage.update(logits, inputs.batch, inputs.dense)
             logits = stage.apply(logits, inputs)
@@ -208,12 +213,9 @@ class Pipeline:
         inputs, (logits, updates) = self._pending.take()
         dscores = self._base_rate.by_score(dlogits, inputs.dense)
         found = cast("LayeredModel", self.core).backward_layers(dscores)
-        if (
-            self.outputs
-            and self.outputs[0].prefers_batch_logits
-            and inputs.batch.served is not None
-        ):
-            updates |= self.outputs[0].update(logits, inputs.batch, inputs.dense)
+        for first in self.corrections[:1]:
+            if first.prefers_batch_logits and inputs.batch.served is not None:
+                updates |= first.update(logits, inputs.batch, inputs.dense)
         return Gradients(found.rows, {**found.dense, **updates})
 
     def _core_inputs(self, inputs: Inputs, updates: dict[str, F32]) -> Inputs:

@@ -146,7 +146,6 @@ class CalibrationStage(OutputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._scaling: PlattScaling = spec.options[SCALING]
-        self._shift = np.float32(spec.shift)
         self._last: tuple[F32, tuple[F32, F32]] | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:

@@ -132,7 +132,6 @@ class StackingStage(OutputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._stacking: Stacking = spec.options[STACKING]
-        self._shift = np.float32(spec.shift)
         spans, vectors = self.layout.spans.items(), self.layout.vectors
         self._columns = np.array([one.start for name, one in spans if name not in vectors])
 

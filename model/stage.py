@@ -45,7 +45,7 @@ class Stage:
     name: str
 
     def __init__(self, spec: PipelineSpec) -> None:
-        self.layout, self.variable = spec.layout, self.name
+        self.layout, self.variable, self._shift = spec.layout, self.name, np.float32(spec.shift)
 
     @classmethod
     def is_used(cls, spec: PipelineSpec) -> bool:
@@ -101,7 +101,7 @@ class OutputStage(Stage, ABC):
 
     @abstractmethod
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
-        """Return the corrected logits as a new array."""
+        """Return the corrected logits, and leave `logits` unchanged."""
 
     @abstractmethod
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:

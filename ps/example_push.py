@@ -85,7 +85,7 @@ def learn_checked(
         table.update(examples.vectors, now_s=now_s)
     dense.apply(examples.statistics, examples.origin, version)
     if examples.observed is not None:
-        dense.apply(examples.observed(probabilities))
+        dense.apply(examples.observed(probabilities, dense))
     return probabilities
 
 

@@ -120,6 +120,7 @@ class ExamplePush:
     importance: Optional float32[n] sample weights. logits: Optional float32[n] logit terms from other layers.
     vectors: Those layers' row gradients, applied after the examples to the rows that exist by then.
     statistics: Gradients of other dense variables. observed: Computes more of them from the predictions.
+        A shard also passes it the DenseStore, whose variables it may train in place.
     slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
     origin: The weight version behind `vectors` and `statistics`. Push describes the remaining fields.
     """
@@ -145,7 +146,7 @@ class ExamplePush:
     logits: F32 | None = None
     vectors: RowGradients | None = None
     statistics: Mapping[str, F32] = field(default_factory=dict)
-    observed: Callable[[F32], Mapping[str, F32]] | None = None
+    observed: Callable[..., Mapping[str, F32]] | None = None
     origin: Origin | None = None
     slates: I64 | None = None
 

@@ -10,15 +10,18 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
+from trilith.model.floor import FLOOR, floor_samples
 from trilith.model.loss import sigmoid
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
 from trilith.model.platt import log_odds
 from trilith.model.sample_weights import with_scaled_weights
+from trilith.model.slates import are_adjacent
 from trilith.model.stage import PipelineSpec
 from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
+from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, run_floor
 from trilith.ps.working_copy import WorkingCopy
 from trilith.worker.learners import Outcome, Ready, SynchronousLearner
 from trilith.worker.step import (
@@ -34,12 +37,13 @@ from trilith.worker.step import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64
+    from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.model.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
+    from trilith.ps.dense import DenseStore
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation
@@ -100,10 +104,10 @@ class ExampleLearner(SynchronousLearner):
             examples = replace(examples, observed=observed)
         try:
             predictions, push = self._train(examples, ready, pulled)
-            predictions = final[0] if final else predictions
+            unshrunk, predictions = final or (None, predictions)
             self._stages.add("pull", pulled_s - began_s)
             self._stages.add("compute", clock.monotonic_s() - pulled_s)
-            result = BatchResult(predictions, gradients=examples.statistics, metrics_unit=unit)
+            result = BatchResult(predictions, None, None, examples.statistics, None, unit, unshrunk)
             return result if push is None else self._send(ready, push, result)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"
@@ -120,7 +124,7 @@ class ExampleLearner(SynchronousLearner):
         """Return the parameters that the stages and layers need."""
         model, is_weighted = self._model, ready.prepared.batch.weights is not None
         fids = {self._table: ready.lookups[self._table].fids} if model.is_layered else {}
-        if fids or is_weighted or model.core_layout.numbers or model.offsets or model.outputs:
+        if fids or is_weighted or model.core_layout.numbers or model.offsets or model.corrections:
             return self._client.begin_pull(fids, dense=True).result()
         return Pulled({})
 
@@ -136,12 +140,25 @@ class ExampleLearner(SynchronousLearner):
         examples: ExamplePush,
         dense: Mapping[str, F32],
         final: list[F32],
-        probabilities: F32,
+        predictions: F32,
+        store: DenseStore | None = None,
     ) -> Mapping[str, F32]:
-        """Return the updates of the output stages, and append their predictions to `final`."""
-        inputs = Inputs(batch, {}, {}, dense)
-        logits, updates = self._model.finish(log_odds(probabilities), inputs, examples.statistics)
-        final.append(sigmoid(logits))
+        """Return the updates of the output stages, and set `final` to the predictions before and after the floor."""
+        updates: dict[str, F32] = {}
+        if self._model.corrections:
+            inputs = Inputs(batch, {}, {}, dense)
+            logits, updates = self._model.finish(log_odds(predictions), inputs, examples.statistics)
+            predictions = sigmoid(logits)
+        final[:] = predictions, predictions
+        if self._model.floors:
+            slates = examples.slates
+            samples = floor_samples(predictions, batch, joined=slates is not None)
+            if slates is not None and are_adjacent(slates):
+                samples[JOINED, 1:] = slates[1:] == slates[:-1]
+            if store is None:
+                updates[FLOOR] = samples.copy()
+            run_floor(dense[FLOOR].copy() if store is None else store.lend(FLOOR)[1], samples)
+            final[1] = samples[PREDICTION]
         return updates
 
     def _push_of(self, ready: Ready, batch: Batch, pulled: Pulled) -> ExamplePush:
@@ -160,13 +177,11 @@ class ExampleLearner(SynchronousLearner):
             if origin:
                 vectors = projected(vectors, pulled.rows[self._table])
         flat = ready.flat or flatten(batch, self._fields)
-        push = self.examples_of(batch, flat, ready.prepared.slates)
-        return replace(
-            push, inputs=inputs, logits=logits, statistics=updates, vectors=vectors, origin=origin
-        )
+        staged = {"inputs": inputs, "logits": logits, "statistics": updates, "vectors": vectors}
+        return self.examples_of(batch, flat, slates=ready.prepared.slates, origin=origin, **staged)
 
-    def examples_of(self, batch: Batch, flat: Flat, slates: I64 | None = None) -> ExamplePush:
-        """Return a batch as a push of examples, before any stage has run."""
+    def examples_of(self, batch: Batch, flat: Flat, **others: Any) -> ExamplePush:
+        """Return a batch as a push of examples. `others` are further fields, which must include `inputs`."""
         return ExamplePush(
             spans=spans_of(batch),
             event_ts_us=int(batch.event_ts_us.max(initial=0)),
@@ -177,7 +192,6 @@ class ExampleLearner(SynchronousLearner):
             fids=flat.fids,
             offsets=flat.offsets,
             values=flat.values,
-            inputs=batch.dense,
             labels=labels_of(batch),
             loss=self._loss.kind,
             known=self._loss.variable,
@@ -186,7 +200,7 @@ class ExampleLearner(SynchronousLearner):
             fields=len(self._fields),
             field_offsets=flat.field_offsets,
             importance=batch.weights,
-            slates=slates,
+            **others,
         )
 
 

@@ -13,6 +13,7 @@ from trilith.ingest.stream.events import COUNTER
 from trilith.model.assemble import select
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import columns_of
+from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.quarantine import QuarantineState
 from trilith.worker.state import COUNTS, PassProgress, WorkerState
 from trilith.worker.step import BatchResult
@@ -213,8 +214,9 @@ class Ledger:
         if not is_new or learned.probabilities is None or batch.labels is None:
             return 0
         at_training, labels = learned.probabilities, batch.labels
+        unshrunk = at_training if learned.unshrunk is None else learned.unshrunk
         if batch.sampling is not None:
-            at_training = batch.sampling.predictions(at_training)
+            at_training, unshrunk = map(batch.sampling.predictions, (at_training, unshrunk))
         probabilities = at_training
         if batch.served is not None:
             probabilities = np.where(np.isnan(batch.served), at_training, batch.served)
@@ -235,8 +237,12 @@ class Ledger:
             self._score(probabilities, batch, labels, groups, records.slate_starts)
             # The frozen model predicts at training time, so the live model must too.
             self._compare(batch, labels, at_training)
+            each = metrics_by_label(self._metrics).values() or [self._metrics]
+            changed = unshrunk != at_training
+            for own, shrunk in zip(each, changed.reshape(-1, len(each)).T, strict=True):
+                own.shrunk += int(np.count_nonzero(shrunk))
             if self._observer is not None:
-                self._observer.observe(batch, at_training, learned.gradients)
+                self._observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, probabilities)
         self._record_times(batch.event_ts_us)

@@ -60,6 +60,7 @@ class BatchResult:
     gradients: The gradients of dense variables by name, if known.
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
     metrics_unit: The divisor of the example weights in metrics.
+    unshrunk: The predictions before the floor (model.floor), if they may differ.
     """
 
     probabilities: F32 | None
@@ -68,6 +69,7 @@ class BatchResult:
     gradients: Mapping[str, F32] | None = None
     retrieval: RetrievalSample | None = None
     metrics_unit: float = 1.0
+    unshrunk: F32 | None = None
 
     def of_first(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
@@ -77,6 +79,7 @@ class BatchResult:
             None if self.spoilers is None else self.spoilers[self.spoilers < count],
             self.gradients,
             None if self.retrieval is None else self.retrieval.among(np.arange(count)),
+            unshrunk=None if self.unshrunk is None else self.unshrunk[:count],
         )
 
 
@@ -99,6 +102,7 @@ class TrainingStep:
     origin: Origin | None = None
     names: Mapping[str, StateUpdate] = field(default_factory=dict)
     metrics_unit: float = 1.0
+    unshrunk: F32 | None = None
 
     def without_gradients(self, reason: str) -> TrainingStep:
         """Return a copy without gradients, which only advances the shards' stream offsets past the batch."""
@@ -122,9 +126,8 @@ class TrainingStep:
         # An empty batch has the same result either way.
         if not applied and self.probabilities.size:
             return BatchResult(None)
-        return BatchResult(
-            self.probabilities, None, self.spoilers, self.dense, None, self.metrics_unit
-        )
+        head = self.probabilities, None, self.spoilers, self.dense
+        return BatchResult(*head, metrics_unit=self.metrics_unit, unshrunk=self.unshrunk)
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,16 +239,18 @@ def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> Train
         errors[left_out] = weights[left_out] = 0.0
         inputs = replace(inputs, batch=replace(batch, weights=weights))
     gradients = model.backward(errors)
-    final, updates = model.finish(logits, inputs)
+    corrected, updates = model.finish(logits, inputs)
+    final, of_floors = model.finish(corrected, inputs, floors=True)
     return replace(
         empty_step(batch),
         probabilities=predictions if final is logits else loss.predictions(final),
+        unshrunk=None if final is corrected else loss.predictions(corrected),
         rows={
             table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
             for table, lookup in inputs.lookups.items()
         },
         names=names_of(batch),
-        dense={**gradients.dense, **updates, **histogram},
+        dense={**gradients.dense, **updates, **of_floors, **histogram},
         spoilers=left_out,
         metrics_unit=metrics_unit,
     )

@@ -13,6 +13,7 @@ from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
 from trilith.model.features.statistic import VIEW
+from trilith.model.floor import FLOOR
 from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
@@ -91,6 +92,19 @@ class Defaults:
         has_base_rate = self._model.predicts and self.loss.variable == BASE_RATE
         return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
 
+    def floor(self, stored: ModelRecipe | None) -> Decision[bool]:
+        """Return whether predictions shrink toward the base rate while the model loses to it (ADR 0123)."""
+        settings, key = self.job.settings, "train.floor"
+        if self._model.adds_evidence or not (self._model.predicts and self.loss.logistic_labels):
+            return Decision(False, "it needs gradient steps on the logistic loss")
+        if settings.train.floor is not None:
+            return Decision(settings.train.floor, "the job sets it", key)
+        if stored is not None:
+            return Decision(stored.floor.value, stored.floor.reason or "the store has none", key)
+        if settings.dense.optimizer or any(one.optimizer for one in settings.tables.values()):
+            return Decision(False, "the job sets an optimizer", key)
+        return Decision(True, "predictions shrink while they lose to the base rate", key)
+
     @property
     def loss(self) -> Loss:
         heads = heads_of(self.job)
@@ -115,6 +129,7 @@ class Defaults:
             options[STACKING] = Stacking(
                 layout, statistics, self._model.has_layers, required, legacy
             )
+        options |= {FLOOR: True} if self.recipe.floor.value else {}
         spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
         return partial(Pipeline, make_core, spec)
 

@@ -37,9 +37,9 @@ def resolve_recipe(
     features, statistics = with_statistics(given, features, label, slates.value)
     stacking = decide_stacking(given) if statistics.value or features.pairs else Decision(False)
     initial_bias = Defaults(given.job).initial_bias(given.stored)
-    return ModelRecipe(
-        given.version, slates, statistics, stacking, initial_bias, pairs=pairs
-    ), features
+    floor = Defaults(given.job).floor(given.stored)
+    recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
+    return recipe, features
 
 
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:

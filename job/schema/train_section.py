@@ -64,6 +64,11 @@ class TrainSection:
         le=30,
         default=None,
     )
+    floor: bool | None = key(
+        "Shrink predictions toward the base rate while the model loses to it. null: on with default optimizers.",
+        False,
+        default=None,
+    )
     passes: int = key(
         "Maximum number of passes over the stream. Metrics cover only the first pass.",
         3,

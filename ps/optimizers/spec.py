@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.kernels.optimize import HYPER_WIDTH, RUNNING_MEAN
 
 if TYPE_CHECKING:
@@ -83,13 +83,24 @@ class SampleMerger(Optimizer):
     # The kernels of ps.kernels.optimize only initialize the variable.
     kind: ClassVar[int] = RUNNING_MEAN
 
+    def state_width(self, width: int) -> int:  # noqa: ARG002
+        return 0
+
+    def hyper(self) -> F32:
+        return packed()
+
     @abstractmethod
     def sample_rows(self, shape: tuple[int, ...]) -> int:
         """Return the number of rows of the samples for a variable of this shape."""
 
-    @abstractmethod
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
         """Raise ShapeError unless `samples` can be merged into a variable of this shape."""
+        rows = self.sample_rows(shape)
+        if samples.ndim != 2 or len(samples) != rows or samples.dtype != np.float32:
+            raise ShapeError(
+                f"the examples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
+                f"expected float32[{rows}, n]"
+            )
 
     @abstractmethod
     def merge(self, weights: F32, state: F32, samples: F32, /) -> None:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
-from trilith.base.errors import ShapeError
 from trilith.ps.optimizers.kernels.quantiles import write_samples
 from trilith.ps.optimizers.kernels.stacking import (
     INPUTS,
@@ -25,7 +24,7 @@ from trilith.ps.optimizers.kernels.stacking import (
     write_bins,
     write_centered,
 )
-from trilith.ps.optimizers.spec import SampleMerger, packed
+from trilith.ps.optimizers.spec import SampleMerger
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,19 +83,8 @@ class StackedRegression(SampleMerger):
         terms = 1 + len(self.linear) + self.stumps
         return _HEAD + terms * (1 + terms) + (1 + INPUTS + self.inputs) * BUFFERED
 
-    def hyper(self) -> F32:
-        return packed()
-
     def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 1 + INPUTS + self.inputs
-
-    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
-        rows = self.sample_rows(shape)
-        if samples.ndim != 2 or len(samples) != rows or samples.dtype != np.float32:
-            raise ShapeError(
-                f"the examples for dense variable {name!r} are {samples.dtype}{list(samples.shape)}, "
-                f"expected float32[{rows}, n]"
-            )
 
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)

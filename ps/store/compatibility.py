@@ -81,11 +81,11 @@ def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[st
 
 
 def regressions_dropped(stored: ModelDescription, parts: Mapping[str, object]) -> set[str]:
-    """Return the stacked regressions that start again, because their inputs changed and their terms interact.
+    """Return the stacked regressions and floors that are dropped, because they are off or their inputs changed.
 
     parts: The parts of each of the job's dense variables.
     """
-    own = (name for name, one in stored.dense.items() if one.optimizer == "stacked_regression")
+    own = (n for n, one in stored.dense.items() if one.optimizer in ("stacked_regression", "floor"))
     return {name for name in own if stored.dense[name].parts != parts.get(name)}
 
 

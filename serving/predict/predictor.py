@@ -26,6 +26,7 @@ from trilith.model.model import prepare_to_serve
 from trilith.model.pipeline import Pipeline
 from trilith.model.platt import log_odds
 from trilith.model.values import shown
+from trilith.ps.optimizers.kernels.floor import SLOPE
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
 from trilith.serving.exploration.policies import (
     BEST_FIRST,
@@ -322,8 +323,12 @@ class Predictor:
                 raise _not_finite(weights.version)
             return found
         if isinstance(inputs, Candidates):
-            return candidates_uncertainty(inputs, self.replica.stores, self.weights)
-        return uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
+            spread = candidates_uncertainty(inputs, self.replica.stores, self.weights)
+        else:
+            spread = uncertainty(self.spec.layout, inputs, self.replica.stores, self.weights)
+        if spread is not None and model.floors:  # policies then choose as without the floor
+            spread.own[:] *= weights.dense[model.floors[0].variable][SLOPE]
+        return spread
 
     def inputs(self, batch: Batch, lookups: LookupBuilder) -> tuple[Inputs, ModelWeights]:
         """Read the weights for a batch and return the model's inputs. Raises NotReadyError."""

@@ -122,8 +122,8 @@ class Factoriser:
 
     def __init__(self, predictor: Predictor) -> None:
         model, spec = Pipeline.of(predictor.make_model()), predictor.spec
-        # Skip calibration: it keeps a segment's order, but would scale bias and user vector differently.
-        model.outputs = [stage for stage in model.outputs if stage.name != SCALING]
+        # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
+        model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
         self._model = model
         self._predictor, self._spec, self._layout = predictor, spec, spec.layout
         self._lookups = LookupBuilder(spec.tables)

@@ -109,7 +109,8 @@ def test_layers_need_the_kalman_optimizer() -> None:
     learner, _ = learner_of("deepfm")
     table = TableSpec(TABLE, 1, AdaGrad())
     shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (2,), AdaGrad()),)))
-    examples = learner.examples_of(FIRST.batch, flatten(FIRST.batch, FEATURES.layout.fields))
+    flat = flatten(FIRST.batch, FEATURES.layout.fields)
+    examples = learner.examples_of(FIRST.batch, flat, inputs=FIRST.batch.dense)
     nothing = RowGradients(
         np.empty(0, np.uint64), np.empty((0, 1), np.float32), np.empty(0, np.uint32)
     )

@@ -42,7 +42,7 @@ class ProgressiveMetrics:
     Totals are bit-identical for any order and batching of the examples. An example whose prediction is NaN or
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
-    `served` counts the examples that were scored by the prediction that was served for them.
+    `served` counts the examples that were scored as served, and `shrunk` those that the floor changed.
     `earnings` has the clicks and shown items of a closed loop. `running` and `repeats` detect inflated metrics.
     """
 
@@ -51,7 +51,7 @@ class ProgressiveMetrics:
         self.clear()
 
     def clear(self) -> None:
-        self.invalid = self.served = 0
+        self.invalid = self.served = self.shrunk = 0
         self.running, self.repeats = RunningRate(), Repeats()
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
@@ -311,6 +311,7 @@ class ProgressiveMetrics:
             )
         self.invalid += other.invalid
         self.served += other.served
+        self.shrunk += other.shrunk
         self.running.merge(other.running)
         self.repeats.merge(other.repeats)
         if other._at_training is not None and (own := self._windows_at_training()) is not None:
@@ -348,6 +349,7 @@ class ProgressiveMetrics:
             **({} if self.retrieval is None else {"retrieval": self.retrieval.to_dict()}),
             **({} if self.earnings is None else self.earnings.to_dict()),
             **({"served": self.served} if self.served else {}),
+            **({"shrunk": self.shrunk} if self.shrunk else {}),
             **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
         }
 
@@ -397,7 +399,7 @@ class ProgressiveMetrics:
             resets.append(f"metrics in total ({difference})")
         else:
             self._total.load(state["total"])
-            self.served = int(state.get("served", 0))
+            self.served, self.shrunk = int(state.get("served", 0)), int(state.get("shrunk", 0))
             self.running = RunningRate(state.get("running"))
             self.repeats = Repeats(state.get("repeats"))
         if self._windows is not None:

@@ -8,23 +8,25 @@ model.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Batch
 from trilith.model.candidates import Candidates
 from trilith.model.features.categorical import Categorical
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.fids import IDENTITY_BITS, identity_of
 from trilith.model.flatten import Flat
+from trilith.model.floor import FLOOR
 from trilith.model.labels import LARGEST_LABEL, LabelSpec
 from trilith.model.loss import finite_predictions
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers import Kalman
+from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, run_floor
 from trilith.ps.stream import Span
 from trilith.worker.example_learners import ExampleLearner
 
@@ -49,17 +51,21 @@ class PlainRecords:
         self._numbers = [one.columns[0] for one in features.dense]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
-        # Views of the input stages' variables, which are valid until finish().
+        # Views of the stages' variables, which are valid until finish().
         self._dense: Mapping[str, F32] = {}
         self._variables = [name for one in self._model.inputs for name in one.dense_shapes()]
+        self._variables += [one.variable for one in self._model.floors]
+        self._sample = np.zeros((4, 1), np.float32)
+        self._cells: Any = self._sample.ravel().data  # a memoryview is faster to index
+        self._run_floor = compiled_for(run_floor, (self._sample[0], self._sample))
         self._fids = np.zeros(len(self._ids), np.uint64)
+        self._fid_cells = self._fids.data
         dense, labels = np.zeros((1, len(self._numbers)), np.float32), np.zeros(1, np.float32)
         spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
         self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
-        example = learner.examples_of(self._batch, flat)
-        self._example = replace(example, inputs=inputs.copy(), logits=offsets)
+        self._example = learner.examples_of(self._batch, flat, inputs=inputs.copy(), logits=offsets)
         self._steps: ShardSteps | None = None
 
     @classmethod
@@ -70,7 +76,7 @@ class PlainRecords:
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.enrichers, features.held),
-            *(features.slate_columns, plan.train.unique, model.offsets, model.outputs),
+            *(features.slate_columns, plan.train.unique, model.offsets, model.corrections),
         )
         is_plain = (
             not any(extras)
@@ -100,10 +106,12 @@ class PlainRecords:
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
         found = steps.predict()
+        if found is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
+            return self._floored(found, 0.0, 0.0)
         return self._predict_as_served() if found is None else found
 
-    def learn(self, record: Mapping[str, Any], event_ts_us: int) -> float | None:
-        """Train on a record and return its prediction, or return None if it needs the general path."""
+    def learn(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
+        """Train on a record and return its prediction before and after the floor, or None for the general path."""
         label: Any = record.get(self._label)
         if type(label) not in _NUMBERS or not self._read(record):
             return None
@@ -111,11 +119,16 @@ class PlainRecords:
             return None
         self._example.labels[0] = label
         steps = self._steps or self._begin()
-        if not self._numbers:
-            return steps.learn(event_ts_us)
         updates: dict[str, F32] = {}
-        self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
-        return steps.learn(event_ts_us, updates)
+        if self._numbers:
+            self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
+        found = steps.learn(event_ts_us, updates)
+        return found, self._floored(found, label, 1.0) if self._model.floors else found
+
+    def _floored(self, prediction: float, label: float, weight: float) -> float:
+        self._cells[PREDICTION], self._cells[LABEL], self._cells[WEIGHT] = prediction, label, weight
+        self._run_floor(self._dense[FLOOR], self._sample)
+        return float(self._cells[PREDICTION])
 
     def finish(self, span: Span) -> None:
         """Advance the shard's stream offset past the records trained on since the last call."""
@@ -135,7 +148,7 @@ class PlainRecords:
             identity = _identity_of_text(value) if type(value) is str else identity_of(value)
             if identity is None:
                 return False
-            self._fids[at] = prefix | identity
+            self._fid_cells[at] = prefix | identity
         for at, column in enumerate(self._numbers):
             number = math.nan if (value := record.get(column)) is None else value
             if type(number) not in _NUMBERS or abs(number) > LARGEST_INPUT:

@@ -56,7 +56,7 @@ class SingleRecords:
         self._offset = engine.client.positions().get(_PARTITION, 0)
         self._plain = PlainRecords.of(engine, self._learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
-        self._unscored: list[tuple[Record, int, float]] = []
+        self._unscored: list[tuple[Record, int, tuple[float, float]]] = []
 
     def predict(self, record: Record) -> list[float]:
         """Return a record's prediction for each label. Raises RecordsError if it is invalid."""
@@ -112,9 +112,8 @@ class SingleRecords:
             if unscored:
                 records, times, predictions = zip(*unscored, strict=True)
                 prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
-                self._engine.ledger.account(
-                    prepared, BatchResult(np.array(predictions, np.float32))
-                )
+                unshrunk, final = np.array([*zip(*predictions, strict=True)], np.float32)
+                self._engine.ledger.account(prepared, BatchResult(final, unshrunk=unshrunk))
                 self._engine.forget_changes()
 
     def _ready(self, record: Record, event_ts_us: int) -> Ready:

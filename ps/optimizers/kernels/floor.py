@@ -1,0 +1,53 @@
+"""The kernel of model.floor, which compares a model with the running base rate (ADR 0123)."""
+
+import math
+
+import numpy as np
+
+from trilith.base.arrays import F32
+from trilith.base.jit.decorators import brief_kernel, called_with
+
+# The variable. ODDS is the likelihood ratio of the base rate to the model. CURVATURE is 0 unless the floor is engaged.
+COUNT, RATE, ODDS, SLOPE, CURVATURE = range(5)
+# The rows of the samples. JOINED is 1 for an example that is predicted together with the previous one.
+PREDICTION, LABEL, WEIGHT, JOINED = range(4)
+# The floor engages at these odds, and lets go at even odds. The bounds limit how long old evidence counts.
+_ENGAGING_ODDS, _LEAST_ODDS, _MOST_ODDS = np.array([20, 1e-30, 1e6], np.float32)
+# A model loses to the base rate if its best slope is below 0.5. A positive slope keeps the ranking.
+_FIRST_SLOPE, _LEAST_SLOPE, _FIRST_CURVATURE, _MOST_CURVATURE = 0.25, 0.01, 16.0, 500.0
+_ONE, _HORIZON, _LEAST, _MOST = np.array([1, 1e6, 1e-12, 1 - 1e-7], np.float32)
+
+
+@called_with(matrices="samples")
+@brief_kernel
+def run_floor(state: F32, samples: F32) -> None:
+    """Correct each prediction of `samples` (float32[4, n]) in place, and then train `state` on its label."""
+    count, mean, odds = state[COUNT], state[RATE], state[ODDS]
+    for i in range(samples.shape[1]):
+        if not (i and samples[JOINED, i]):
+            rate, slope = min(max(mean, _LEAST), _MOST), state[SLOPE]
+        if math.isnan(samples[PREDICTION, i]):
+            continue
+        label, weight = samples[LABEL, i], samples[WEIGHT, i]
+        own = min(max(samples[PREDICTION, i], _LEAST), _MOST)
+        if slope < _ONE or state[CURVATURE]:
+            against = (_ONE - rate) / rate
+            distance = math.log(own / (_ONE - own) * against)
+            shrunk = _ONE / (_ONE + against * math.exp(-slope * distance))
+            samples[PREDICTION, i] = shrunk if slope < _ONE else samples[PREDICTION, i]
+            if state[CURVATURE]:  # one online Newton step, linearized at `slope`
+                added = weight * shrunk * (_ONE - shrunk) * distance * distance
+                pull = weight * (label - shrunk) * distance + added * (slope - state[SLOPE])
+                step = pull / (state[CURVATURE] + added)
+                state[SLOPE] = min(max(state[SLOPE] + step, _LEAST_SLOPE), 1.0)
+                state[CURVATURE] = min(state[CURVATURE] + added, _MOST_CURVATURE)
+        ratio = (_ONE - label - rate) / (_ONE - label - own)
+        odds *= ratio if weight == _ONE else math.exp(weight * math.log(ratio))
+        odds = min(max(odds, _LEAST_ODDS), _MOST_ODDS)
+        if odds < _ONE:
+            state[SLOPE], state[CURVATURE] = 1.0, 0.0
+        elif odds > _ENGAGING_ODDS and not state[CURVATURE]:
+            state[SLOPE], state[CURVATURE] = _FIRST_SLOPE, _FIRST_CURVATURE
+        mean += weight / (count + weight) * (label - mean)
+        count = min(count + weight, _HORIZON)
+    state[COUNT], state[RATE], state[ODDS] = count, mean, odds
