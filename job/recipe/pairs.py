@@ -38,6 +38,8 @@ def with_pairs(
         return features, Decision(None)
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
     members = _members(features, section.boundaries or {}, errors)
+    if not members:
+        errors.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
     if section.of is None:
         crosses = {one.name for one in features.with_fids if one.members}
         names = [name for name in members if name not in crosses]
@@ -49,8 +51,8 @@ def with_pairs(
         pairs, reason = section.of, "the job lists them"
         _check_pairs(pairs, members, errors)
     pairs = list(dict.fromkeys(tuple(sorted(one)) for one in pairs))
-    singles = dict.fromkeys([*(name for pair in pairs for name in pair), *members])
-    counted = [(_alone(members[name]),) for name in islice(singles, _MOST_SINGLES)]
+    singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
+    counted = [(_alone(members[name]),) for name in singles[:_MOST_SINGLES]]
     loss = Defaults(given.job).loss
     counts = PairCounts(
         (*counted, *((members[one], members[other]) for one, other in pairs)),

@@ -126,3 +126,8 @@ def test_a_closed_loop_trains_on_the_served_counts_and_updates_them(tmp_path, mo
 def test_invalid_pairs_are_rejected(tmp_path, pairs, message):
     with pytest.raises(JobFileError, match=message):
         train(paired_job(tmp_path, pairs=pairs))
+
+
+def test_a_job_with_nothing_to_count_is_rejected(tmp_path):
+    with pytest.raises(JobFileError, match="leave pairs out"):
+        train(paired_job(tmp_path, features=[{"name": "item", "kind": "multi_valued"}]))
