@@ -3,7 +3,8 @@
     python -m benchmarks.model_object [--quick] [--json FILE]      (needs the bench extra, pandas and MovieLens 100K)
 
 Both libraries train a factorization machine of dimension 16 on the user and item IDs, to predict ratings of 4 and above.
-River gets the IDs as strings, which it one-hot encodes. Rounds alternate between the contenders.
+Trilith's model is the default, which also has pair counts. River gets the IDs as strings, which it one-hot encodes.
+Rounds alternate between the contenders.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def new_model() -> trilith.Model:
-    return trilith.Model("fm", label="liked", time="ts", features=["user", "item"], dim=16)
+    return trilith.Model(label="liked", time="ts", features=["user", "item"], dim=16)
 
 
 def predict_then_learn(predict: Callable[..., Any], learn: Callable[..., Any], events: Any) -> None:

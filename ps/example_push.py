@@ -102,7 +102,17 @@ class ShardSteps:
         self._stepper = ExampleStepper(
             table, example, dense.lend(example.dense), _beside(dense, example)
         )
-        self.predict = self._stepper.predict
+        self.predict, self.apply = self._stepper.predict, dense.apply
+
+    @property
+    def now_s(self) -> int:
+        """The shard's event time."""
+        return self._table.clock_s
+
+    def dense_state(self, name: str) -> F32:
+        """Return a view of a dense variable's optimizer state."""
+        spec, words, _ = self._dense.lend(name)
+        return words[spec.size :]
 
     def dense_weights(self, name: str) -> F32:
         """Return a view of a dense variable's weights."""

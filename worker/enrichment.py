@@ -62,7 +62,7 @@ class EnrichingLearner(ForwardingLearner):
         delayed: DelayedLabels | None = None,
     ) -> None:
         super().__init__(learner)
-        self._delayed = delayed
+        self.inner, self._delayed = learner, delayed
         # A client is not thread-safe, and the inner learner may have a second thread.
         self._client = RoutingClient(client.shards)
         self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)

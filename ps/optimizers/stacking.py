@@ -106,6 +106,11 @@ class StackedRegression(SampleMerger):
                     fit.grow(buffer)
 
 
+def examples_until_step(state: F32) -> int:
+    """Return a number of further examples before which a regression with this state does not change."""
+    return _STEPS[0] - int(state[_FILLED]) % _STEPS[0]
+
+
 def examples_of(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
     """Return a non-empty batch as float32[3 + k, n]. Its inputs are the k `columns` of `values` (float32[n, any])."""
     samples = np.empty((1 + INPUTS + len(columns), len(values)), np.float32)

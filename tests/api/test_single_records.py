@@ -67,6 +67,7 @@ def test_a_python_value_has_the_time_of_its_column(value, unit):
         {"features": {"user": {"ttl": "5m"}, "item": {"admission": {"probability": 0.3}}}},
         {"label": "price", "loss": "squared", "time": None},
         {"loss": "fake_negative_weighted"},
+        {"features": [*IDS, "price"], "pairs": "auto"},
     ],
     ids=str,
 )

@@ -1,8 +1,8 @@
 """The fast path for single records, which computes feature IDs in Python and calls one kernel.
 
-It serves logistic regression and factorization machines with categorical and untransformed numeric features.
-Anything unusual is left to the general path, which is the reference and reports errors. Both give the same
-model.
+It serves logistic regression and factorization machines with categorical and untransformed numeric features, and
+pair counts. Anything unusual is left to the general path, which is the reference and reports errors.
+Both give the same model.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.api.inline.plain_pairs import PlainPairs
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Batch
 from trilith.model.candidates import Candidates
 from trilith.model.features.categorical import Categorical
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
+from trilith.model.features.pair_counts import PairCount
 from trilith.model.fids import IDENTITY_BITS, identity_of
 from trilith.model.flatten import Flat
 from trilith.model.floor import FLOOR
@@ -25,9 +27,11 @@ from trilith.model.labels import LARGEST_LABEL, LabelSpec
 from trilith.model.loss import finite_predictions
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.pipeline import Pipeline
+from trilith.model.stacking import STACKING
 from trilith.ps.optimizers import Kalman
 from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, run_floor
 from trilith.ps.stream import Span
+from trilith.worker.enrichment import EnrichingLearner
 from trilith.worker.example_learners import ExampleLearner
 
 if TYPE_CHECKING:
@@ -46,27 +50,27 @@ class PlainRecords:
     """The fast path for one engine. Call finish() before anything else reads the shard's offsets or changes it."""
 
     def __init__(self, engine: InlineEngine, learner: ExampleLearner, label: LabelSpec) -> None:
-        features = engine.plan.examples.features
+        self._features = features = engine.plan.examples.features
         self._ids = [(one.columns[0], one.slot << IDENTITY_BITS) for one in features.with_fids]
-        self._numbers = [one.columns[0] for one in features.dense]
+        self._numbers = [one.columns[0] for one in features.dense if one.columns]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
-        # Views of the stages' variables, which are valid until finish().
+        # Views of the dense variables, which are valid until finish().
         self._dense: Mapping[str, F32] = {}
-        self._variables = [name for one in self._model.inputs for name in one.dense_shapes()]
-        self._variables += [one.variable for one in self._model.floors]
+        self._variables = list(self._model.dense_shapes())
         self._sample = np.zeros((4, 1), np.float32)
         self._cells: Any = self._sample.ravel().data  # a memoryview is faster to index
         self._run_floor = compiled_for(run_floor, (self._sample[0], self._sample))
         self._fids = np.zeros(len(self._ids), np.uint64)
         self._fid_cells = self._fids.data
-        dense, labels = np.zeros((1, len(self._numbers)), np.float32), np.zeros(1, np.float32)
+        dense, labels = np.zeros((1, features.dense_width), np.float32), np.zeros(1, np.float32)
         spans, times = (Span("", 0, 1),), np.zeros(1, np.int64)
         self._batch = Batch(1, {}, dense, times, labels, spans)
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
         self._example = learner.examples_of(self._batch, flat, inputs=inputs.copy(), logits=offsets)
         self._steps: ShardSteps | None = None
+        self._pairs: PlainPairs | None = None
 
     @classmethod
     def of(cls, engine: InlineEngine, learner: Learner) -> PlainRecords | None:
@@ -75,12 +79,14 @@ class PlainRecords:
         features, label, model = examples.features, examples.label, Pipeline.of(plan.make_model())
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
-            *(examples.checks, features.computed, features.enrichers, features.held),
-            *(features.slate_columns, plan.train.unique, model.offsets, model.corrections),
+            *(examples.checks, features.computed, features.held),
+            *(one is not features.pairs for one in features.enrichers),
+            *(features.slate_columns, plan.train.unique, model.offsets),
+            *(one.name != STACKING for one in model.corrections),
         )
         is_plain = (
             not any(extras)
-            and all(isinstance(one.optimizer, Kalman) for one in plan.shards[0].tables)
+            and all(one.is_state or isinstance(one.rule, Kalman) for one in plan.shards[0].tables)
             and features.missing == USUAL_MISSING
             and not any("." in name for name in examples.columns)
             and 0 < len(features.slots) == len(features.with_fids)
@@ -89,11 +95,13 @@ class PlainRecords:
                 type(one) is Numeric
                 and (one.normalised, one.transform, one.missing) == (True, "none", None)
                 for one in features.dense
+                if not isinstance(one, PairCount)
             )
         )
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
             return None
-        # The subclass for models with layers needs whole batches.
+        learner = learner.inner if isinstance(learner, EnrichingLearner) else learner
+        # A model with layers needs whole batches.
         if type(learner) is not ExampleLearner or learner.needs_lookups:
             return None
         return cls(engine, learner, label)
@@ -106,6 +114,9 @@ class PlainRecords:
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
         found = steps.predict()
+        if self._pairs is not None:
+            self._pairs.read()
+            found = None if found is None else self._pairs.corrected(found)
         if found is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
             return self._floored(found, 0.0, 0.0)
         return self._predict_as_served() if found is None else found
@@ -122,7 +133,11 @@ class PlainRecords:
         updates: dict[str, F32] = {}
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
-        found = steps.learn(event_ts_us, updates)
+        if self._pairs is None:
+            found = steps.learn(event_ts_us, updates)
+        else:
+            self._pairs.read()
+            found = self._pairs.learn(steps.learn(event_ts_us, updates), label)
         return found, self._floored(found, label, 1.0) if self._model.floors else found
 
     def _floored(self, prediction: float, label: float, weight: float) -> float:
@@ -133,12 +148,18 @@ class PlainRecords:
     def finish(self, span: Span) -> None:
         """Advance the shard's stream offset past the records trained on since the last call."""
         steps, self._steps = self._steps, None
+        if self._pairs is not None:
+            self._pairs.flush()
+            self._pairs = None
         if steps is not None and span.begin < span.end:
             steps.finish(span)
 
     def _begin(self) -> ShardSteps:
         self._steps = self._shard.steps(self._example)
         self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
+        if self._features.pairs is not None:
+            record = self._fids, self._batch.dense
+            self._pairs = PlainPairs(self._features, self._shard, self._steps, *record)
         return self._steps
 
     def _read(self, record: Mapping[str, Any]) -> bool:
@@ -159,7 +180,7 @@ class PlainRecords:
     def _predict_as_served(self) -> float | None:
         """Predict with the initial weights for IDs that have no row, as a server does."""
         fids, each = self._fids, np.arange(len(self._fids))
-        rows, dense = self._shard.table(self._example.table).pull(fids), self._shard.pull_dense()
+        rows, dense = self._shard.table(self._example.table).pull(fids), self._dense
         given = Candidates(self._layout, 1, each, 0, each, fids, rows, self._batch.dense, dense)
         found = finite_predictions(self._loss, self._model.forward_candidates(given))
         return None if found is None else float(found[0])

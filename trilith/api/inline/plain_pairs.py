@@ -1,0 +1,125 @@
+"""Pair counts and stacking in the fast path for single records, as kernel calls with prepared arguments."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.base.jit.direct import compiled_for
+from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
+from trilith.model.stacking import STACKING
+from trilith.ps.kernels.pull import pull
+from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
+from trilith.ps.optimizers.stacking import examples_of, examples_until_step
+from trilith.ps.state.kernels.label_counts import add_counts
+from trilith.ps.table.arrays import scratch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.arrays import F32, U64
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.example_push import ShardSteps
+    from trilith.ps.shard import Shard
+
+_ONE = np.float32(1)
+
+
+class PlainPairs:
+    """Corrects and counts the record that the caller writes to `fids` and `numbers`, until `steps` finishes."""
+
+    def __init__(
+        self, features: FeatureSpec, shard: Shard, steps: ShardSteps, fids: U64, numbers: F32
+    ) -> None:
+        counts = features.pairs
+        assert counts is not None  # noqa: S101  # the caller checks it
+        self._steps, self._rows = steps, (table := shard.table(counts.table).rows)
+        self._fids, self._numbers, self._inputs = fids, numbers, counts.within(numbers)
+        self._members = np.array(
+            [*map(features.layout.field_names.index, counts.key_rules.ids)], int
+        )
+        self._codes, arguments = counts.key_arguments(numbers)
+        keys = arguments[-1][0]
+        rows, self._amounts = np.ones((2, len(keys), counts.width), np.float32)
+        self._labels, places = self._amounts[:, -1], np.arange(len(keys))[None]
+        buffers = [one.copy() for one in scratch()]
+        self._reads = [
+            _bound(write_keys, *arguments),
+            _bound(pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers),
+            _bound(
+                read_and_count, places, np.arange(2), rows[:0], rows, rows, numbers, counts.first
+            ),
+        ]
+        self._columns, self._logit = np.arange(numbers.shape[1]), np.zeros(1, np.float32)
+        weights = steps.dense_weights(STACKING)
+        self._stack = _bound(add_terms_to_few, numbers, self._columns, weights, self._logit)
+        fixed = (
+            table.arrays,
+            table.layout,
+            table.policies,
+            table.epoch,
+            keys,
+            self._amounts.ravel(),
+            counts.max_rows,
+        )
+        self._count = partial(compiled_for(add_counts, (*fixed, 0, table.removed)), *fixed)
+        # The regression changes only every few hundred examples, so they are sent to it together.
+        self._pending: list[tuple[bytes, float, float]] = []
+        # The latest record that was read, and its results.
+        self._given, self._record, self._now_s = numbers[0, : counts.first], b"", -1
+        self._prediction: float | None = None
+        self._core_logit = self._corrected = 0.0
+        self.flush()
+
+    def read(self) -> None:
+        """Write the record's pair counts to its numbers, unless they are there from its prediction."""
+        record = self._fids.tobytes() + self._given.tobytes()
+        if record != self._record:
+            self._record, self._prediction = record, None
+            self._codes[0] = self._fids[self._members]
+            self._inputs.fill(math.nan)
+            for call in self._reads:
+                call()
+
+    def corrected(self, prediction: float) -> float:
+        """Return the core's prediction with the regression's correction."""
+        if prediction != self._prediction:
+            bounded = min(max(prediction, 1e-12), 1 - 1e-9)  # as in model.platt.log_odds()
+            self._logit[0] = self._core_logit = math.log(bounded / (1 - bounded))
+            self._stack()
+            logit = self._logit[0]
+            decay = np.exp(-abs(logit))  # in float32, as in model.loss.sigmoid()
+            self._prediction = prediction
+            self._corrected = float((_ONE if logit >= 0 else decay) / (_ONE + decay))
+        return self._corrected
+
+    def learn(self, prediction: float, label: float) -> float:
+        """Train on the record after the core has, and return the corrected prediction from before that."""
+        found, self._record = self.corrected(prediction), b""
+        if (now_s := self._steps.now_s) != self._now_s:
+            self._rows.advance_clock(now_s)
+            self._now_s = now_s
+        self._labels.fill(label)
+        self._count(now_s, self._removed)
+        self._pending.append((self._numbers.tobytes(), self._core_logit, label))
+        if len(self._pending) == self._until_step:
+            self.flush()
+        return found
+
+    def flush(self) -> None:
+        """Send the pending examples to the regression, and prepare for the next ones."""
+        pending, self._pending = self._pending, []
+        if pending:
+            numbers, *others = zip(*pending, strict=True)
+            values = np.frombuffer(bytearray().join(numbers), np.float32).reshape(len(pending), -1)
+            logits, labels = np.array(others, np.float32)
+            self._steps.apply({STACKING: examples_of(values, self._columns, logits, labels, None)})
+        self._until_step = examples_until_step(self._steps.dense_state(STACKING))
+        self._removed = self._rows.room_for_removals(3 * len(self._amounts) * self._until_step)
+
+
+def _bound(kernel: Any, *arguments: object) -> Callable[[], object]:
+    return partial(compiled_for(kernel, arguments), *arguments)
