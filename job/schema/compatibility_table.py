@@ -44,6 +44,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "downsampling": ("negatives.keep", lambda keep: keep < 1),
     "history feature": ("features.*", lambda one: one.get("kind") == "history"),
     "stored attribute": ("features.*", lambda one: one.get("attribute_of")),
+    "attribute with ttl": ("features.*", lambda one: one.get("attribute_of") and one.get("ttl")),
     "stateful feature": "history feature, stored attribute, statistics",
     "pair counts": ("pairs", lambda one: one != "off"),
     "stacking off": ("statistics", lambda one: one != "auto" and one.get("stacking") is False),
@@ -293,6 +294,7 @@ IGNORED = {
     "compare or tune, backtest": {
         "stages.since, stages.until, stages.passes > 1": "models are compared on one pass over the whole history",
         "init_from": "all models train from scratch",
+        "train.metrics.group_by, train.quarantine": "it applies to `trilith train` and `trilith serve`",
         "train.workers > 1, quantization": "each model is trained and scored by one worker, in float32",
     },
     "Model": {
@@ -313,6 +315,9 @@ IGNORED = {
 
 # These settings work, but with a limit that would surprise.
 LIMITED = {
+    "recommender": {
+        "attribute with ttl": "an attribute expires with its item; set the item's ttl instead"
+    },
     "join": {
         "explode, negatives.draw": "the metrics score new predictions, not those that were served",
         "statistics.mean": "with means, statistics count an impression only once it is joined",

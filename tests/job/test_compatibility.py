@@ -108,6 +108,7 @@ Kafka: {source: &kafka {format: kafka, path: null, servers: "127.0.0.1:1", topic
 "stages.history.format: kafka|log": {stages: {history: *kafka}}
 "stages.history.from: end": {stages: {history: {format: log, from: end}}}
 "source.from: end": {source: {format: log, from: end}}
+attribute with ttl: {features: {z: {kind: categorical, attribute_of: item, ttl: 1h}}}
 pair counts: {pairs: auto}
 stacking off: {statistics: {stacking: false}}
 downsampling: {negatives: {keep: 0.5}}
