@@ -66,7 +66,8 @@ class Defaults:
     @property
     def _keeps_adapting(self) -> bool:
         given = self.job.settings.train.keep_adapting
-        return self.recipe.version > LEGACY_VERSION if given is None else given
+        is_new = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
+        return is_new if given is None else given
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
         if isinstance(default, AdaGrad) and self._keeps_adapting and not self._model.adds_evidence:

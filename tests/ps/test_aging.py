@@ -178,10 +178,11 @@ def test_new_stores_keep_adapting_and_released_stores_can_opt_in(is_released, gi
             parse_job(job_text(model={"kind": "deepfm"}, tables={}, dense={}, train=train))
         )
 
-    plan, stored = plan_with(keep_adapting=given), describe(plan_with(keep_adapting=False).shards)
+    plan, before = plan_with(keep_adapting=given), plan_with(keep_adapting=False)
     if is_released:
-        plan = plan.fitted(TrainedModel(replace(stored, recipe=None)))
+        released = TrainedModel(replace(describe(before.shards), recipe=None))
+        plan, before = plan.fitted(released), before.fitted(released)
     [shard] = plan.shards
     [layer] = (one for one in shard.dense if one.name == "mlp.0.weight")
     assert (shard.tables[0].optimizer.variance_floor > 0) == (layer.optimizer.decay > 0) == adapts
-    assert replace(describe(plan.shards), recipe=None) == replace(stored, recipe=None)
+    assert describe(plan.shards) == describe(before.shards)
