@@ -156,7 +156,7 @@ def init(
     from trilith.job.planner import resolve
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
-    from trilith.tools.init.draft import draft_job
+    from trilith.tools.init.draft import draft_job, with_pairs
     from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.exploration import exploring
@@ -205,6 +205,8 @@ def init(
             draft = exploring(draft, options, places)
         elif places > 1:
             raise InitError("--places needs --online and a label; leave it out")
+        if model is None:
+            draft = with_pairs(draft)
         text = job_text.job_text(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
         resolve(job, source=NoSource())
@@ -282,6 +284,8 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     for key in ("repeats", "weights"):
         if key in sections["model"]:
             line(key, f"{json.dumps(sections['model'][key])}: {reasons[f'model.{key}']}")
+    if "pairs" in sections:
+        line("pairs", reasons["pairs"])
     if "bandit" in sections:
         line("bandit", f"{settings(sections['bandit'])}: {reasons['bandit']}")
     if "join" in sections:

@@ -29,7 +29,7 @@ class _Estimator(base.Estimator):
 
     def __init__(
         self,
-        kind: str | Mapping[str, Any] = "fm",
+        kind: str | Mapping[str, Any] | None = None,
         features: Any = None,
         time: str | Mapping[str, Any] | None = None,
         seed: int = 1,
@@ -74,7 +74,7 @@ class Classifier(_Estimator, base.Classifier):
     The arguments are those of `trilith.Model`, without `label`. The attribute `model` is the underlying `Model`.
 
     >>> from trilith.river import Classifier
-    >>> classifier = Classifier("fm", dim=8)
+    >>> classifier = Classifier()
     >>> for _ in range(20):
     ...     classifier.learn_one({"user": "ann", "item": "tea"}, True)
     ...     classifier.learn_one({"user": "ann", "item": "gin"}, False)

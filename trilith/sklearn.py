@@ -45,7 +45,7 @@ class _Estimator(BaseEstimator):
 
     def __init__(
         self,
-        kind: str | Mapping[str, Any] = "fm",
+        kind: str | Mapping[str, Any] | None = None,
         *,
         features: Any = None,
         time: str | Mapping[str, Any] | None = None,
@@ -185,7 +185,7 @@ class Classifier(ClassifierMixin, _Estimator):
     The columns of an array are named x0, x1 and so on.
 
     Args:
-        kind: The kind of model, or the `model` section of a job file.
+        kind: The kind of model, or the `model` section of a job file. None is the default of `trilith.Model`.
         features: The features, as for `trilith.Model`. None uses all columns.
         time: The column with the event time. Rows are then trained on in time order.
         dim: The size of each embedding. None uses the default of the model.
@@ -201,7 +201,7 @@ class Classifier(ClassifierMixin, _Estimator):
 
     >>> from trilith.sklearn import Classifier
     >>> X = [["ann", "tea"], ["ann", "gin"], ["bob", "tea"], ["bob", "gin"]]
-    >>> classifier = Classifier("fm", dim=8).fit(X, ["yes", "no", "yes", "no"])
+    >>> classifier = Classifier().fit(X, ["yes", "no", "yes", "no"])
     >>> classifier.predict([["eve", "tea"]]).tolist()
     ['yes']
     """

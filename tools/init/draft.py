@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -21,6 +22,7 @@ from trilith.tools.init.features import (
 )
 from trilith.tools.init.label import infer_label, label_column
 from trilith.tools.init.leaks import leak_of, strength
+from trilith.tools.init.pairs import select_pairs
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import sample_of
 
@@ -68,6 +70,20 @@ def draft_job(path: str, options: Options) -> Draft:
                 f"{error}. For a log of positive events, such as purchases, give --user and --item"
             ) from None
     return _LabelDrafter(sample, columns, label, options).draft()
+
+
+def with_pairs(draft: Draft) -> Draft:
+    """Add pair counts to a draft whose features are final, if its model supports them."""
+    loss = draft.sections.get("label", {}).get("loss", "logistic")
+    if draft.label is None or loss != "logistic" or "bandit" in draft.sections:
+        return draft
+    records = draft.sample.records
+    columns = dict(zip(records.schema.names, records.columns, strict=True))
+    pairs = select_pairs([one.entry for one in draft.features], columns.get, draft.label.target)
+    if pairs == "off":
+        return draft
+    reasons = draft.reasons | {"pairs": "label counts of feature pairs correct the model"}
+    return replace(draft, sections=draft.sections | {"pairs": pairs}, reasons=reasons)
 
 
 class _LabelDrafter(Drafter):

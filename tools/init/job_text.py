@@ -34,6 +34,7 @@ _ORDER = (
     ("source", "stages", "event_time", "explode", "label", "missing"),
     ("features",),
     ("statistics", "model", "bandit", "train"),
+    ("pairs",),
     ("serve", "events", "join"),
     ("store",),
 )
@@ -298,6 +299,9 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
     }
     line = f"{indent}{key}: {_yaml(value)}"
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
+    if key == "of" and not is_short:
+        rows = (_yaml(value[at : at + 3])[1:-1] for at in range(0, len(value), 3))
+        return [f"{indent}of: [", *(f"{indent}  {row}," for row in rows), f"{indent}  ]"]
     if (is_short and not own) or not isinstance(value, dict):
         return [_commented(line, reason)]
     inner = (_section_lines(_string(name), one, own, f"{indent}  ") for name, one in value.items())

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.api import saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.inferred_features import Guesses
@@ -27,6 +28,7 @@ from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.job.data_notes.ids import rounded_ids
 from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.schema.document import url_or_path
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
 
-# Features are inferred again within the first single records. Each revision retrains on them.
+# Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 
 _NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
@@ -66,6 +68,15 @@ class Fitted:
         keys = opened.keys_with_kinds()
         # A job's warm start needs a store, but this one is never opened.
         store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
+        earlier = (keys.get("base") or {}).get("job") or (keys.get("init_from") or {}).get("store")
+        if earlier and given.get("pairs", "auto") == "auto":
+            # If the earlier model's pairs do not suit this one, planning reports the difference.
+            with suppress(TrilithError):
+                if pairs := saved_model.find(url_or_path(earlier, folder), None).keys.get("pairs"):
+                    opened.plan(
+                        job_of(with_tables_as_source(keys | {"pairs": pairs}) | store, folder)
+                    )
+                    keys = keys | {"pairs": pairs}
         plan = opened.plan(job_of(with_tables_as_source(keys) | store, folder))
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         job = job_of(with_tables_as_source(keys), folder)
@@ -125,7 +136,8 @@ class Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
         fitted, folder = self, self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
-        if data.keys_with_kinds()["features"] != self.keys["features"]:
+        keys = data.keys_with_kinds()
+        if any(keys.get(name) != self.keys.get(name) for name in ("features", "pairs")):
             fitted = Fitted.new(data, self._given, folder)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored

@@ -14,25 +14,32 @@ from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_for
 from trilith.job.schema.job_file import without_ranges
 from trilith.model.arrow import is_list
+from trilith.model.features.rows import InputRows
+from trilith.model.labels import LabelSpec
 from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.event_time import times_in
 from trilith.tools.init.features import UNSURE, infer_feature, other_role, typed_kind
+from trilith.tools.init.pairs import select_pairs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.api.model_keys import Keys
+    from trilith.base.arrays import F64
 
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
 
 _FLOATS = (float, np.floating)
+# The keys that do not rely on the kinds of the features that they name.
+_ANY_KIND = ("features", "train", "source", "pairs")
 
 
 def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_texts: bool) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
+    `pairs: auto` is replaced by the pairs that the data suggests.
     names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
     """
     explode = keys.get("explode") or {}
@@ -47,10 +54,11 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
         for name in names:
             if (column := column_of(name)) is not None and pt.is_timestamp(column.type):
                 warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
-    labels = column_of((keys.get("labels") or [keys.get("label") or {}])[0].get("column", ""))
+    label = (keys.get("labels") or [keys.get("label") or {}])[0]
+    labels = column_of(label.get("column", ""))
     target = None if labels is None or lists else numbers_of(labels).values
     others: list[Keys] = [{**one, "name": None, "column": None} for one in entries if len(one) > 1]
-    named = {*_strings_in([others, keys | dict.fromkeys(["features", "train", "source"])])}
+    named = {*_strings_in([others, keys | dict.fromkeys(_ANY_KIND)])}
     counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
     found, notes = [], dict[str, list[str]]()
     for entry in entries:
@@ -84,6 +92,9 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
     if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
         found.append(intercept)
+    if keys.get("pairs") == "auto":
+        binary = None if target is None else _binary(labels, label)
+        keys = {**keys, "pairs": select_pairs(found, column_of, binary)}
     return {**keys, "features": found}
 
 
@@ -113,6 +124,14 @@ class Guesses:
             self._takes_all = False
             warn(f"new columns are ignored, such as {min(new)!r}; list all features in `features`")
         self.ids -= names
+
+
+def _binary(labels: Any, section: Keys) -> F64:
+    """Return a column of labels as 0 and 1, with NaN for invalid values."""
+    rows = InputRows(pa.record_batch({"label": labels}), np.empty(0, np.int64))
+    found = LabelSpec("label", section.get("positive_if")).extract(rows).astype(np.float64)
+    found[list(rows.rejections)] = np.nan
+    return found
 
 
 def _strings_in(setting: Any) -> Iterator[str]:

@@ -31,6 +31,7 @@ from trilith.api.model_keys import (
     keys_of,
     kind_of,
     require_keys,
+    with_default_pairs,
     with_tables_as_source,
 )
 from trilith.api.progress_line import progress_line
@@ -87,13 +88,15 @@ class Model:
 
     >>> import trilith
     >>> clicks = {"item": ["lamp", "chair"] * 500, "click": [1, 0] * 500}
-    >>> model = trilith.Model("fm", label="click").fit(clicks)
+    >>> model = trilith.Model(label="click").fit(clicks)
     >>> model.predict({"item": ["lamp", "chair"]}).round().tolist()
     [1.0, 0.0]
 
     kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender
         takes the columns `user` and `item` and no label, and its `features` are the item's attributes. The
-        default is "fm". With `bandit={"item": FEATURE}`, leave the kind out, and see choose().
+        default is "fm", with `pairs="auto"` if the label is binary: label counts of the feature pairs that the
+        first data suggests then correct its predictions. With `bandit={"item": FEATURE}`,
+        leave the kind out, and see choose().
     label: The column to predict, or the `label` section. A list of these gives a multi-task model.
     time: The column with each record's time, or the `event_time` section. Tables are sorted by it.
     features: Column names or `features` entries, or a mapping from names to kinds or entries. The default is
@@ -119,6 +122,8 @@ class Model:
     ) -> None:
         self._given, self._folder = keys_of(kind, label, time, features, keys), Path.cwd()
         check_keys(self._given, self._folder)
+        if kind is None and "kind" not in keys.get("model", ()):
+            self._given = with_default_pairs(self._given)
         self._fitted: Fitted | None = None
         # The keys of a loaded job that concern its services, as YAML.
         self._services = ""
@@ -340,7 +345,7 @@ class Model:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The model's settings as the keys of a job file. Once trained, they include the inferred kinds.
+        """The model's settings as the keys of a job file. Once trained, they include the inferred kinds and pairs.
 
         If all inferred kinds are numeric, they also include the feature `_intercept`. It is a constant ID that
         lets the model train per example, and needs no column of its own.

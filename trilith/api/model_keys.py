@@ -154,6 +154,18 @@ def check_keys(keys: Keys, folder: Path) -> None:
     job_of(with_tables_as_source({**keys, "features": features, **unknown}), folder)
 
 
+def with_default_pairs(keys: Keys) -> Keys:
+    """Return the valid keys of a model without a given kind, with pair counts if its settings allow them."""
+    # Weighted rows are often aggregates, whose first label reveals the second. An earlier model brings its own pairs.
+    if "pairs" in keys or any(map(keys.get, ("weight", "base", "init_from"))):
+        return keys
+    try:
+        require_keys(keys | {"pairs": "auto"}, "pair counts")
+    except SpecError:
+        return keys
+    return keys | {"pairs": "auto"}
+
+
 def with_tables_as_source(keys: Keys) -> Keys:
     """Return the keys with the source of a model's definition, and without the settings for reading files."""
     kept = {key: value for key, value in keys["source"].items() if key in ("lateness", "unique")}

@@ -74,7 +74,7 @@ def test_a_classifier_is_the_model_with_the_same_settings():
     X, y = clicks()
     X["item"] = X["item"].astype("category")
     classifier = Classifier(dim=4, passes=2, shuffle=False, random_state=7).fit(X, y)
-    model = trilith.Model("fm", label="y", dim=4, passes=2, seed=7)
+    model = trilith.Model(label="y", dim=4, passes=2, seed=7)
     model.fit(X.assign(y=y == "yes"), shuffle=False)
     assert classifier.classes_.tolist() == ["no", "yes"]
     assert classifier.feature_names_in_.tolist() == ["user", "item", "price"]

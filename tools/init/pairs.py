@@ -1,0 +1,150 @@
+"""Select the pairs of features whose labels a model counts, and the bucket boundaries of its numbers.
+
+Progressive validation later scores the labels that the selection reads. So only gains far above chance affect
+the result, and random labels select the same pairs as no labels.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import combinations
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow.types as pt
+
+from trilith.job.recipe.intercept import INTERCEPT
+from trilith.model.arrow import plain
+from trilith.model.features.numeric import LARGEST_INPUT
+from trilith.model.features.pair_counts import MOST_PAIRS
+from trilith.model.numbers import numbers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F64, I64
+
+_KINDS = ("categorical", "numeric", "bucketised", "hour_of_day", "day_of_week")
+_FEWEST_ROWS, _MOST_ROWS, _MOST_FEATURES, _BUCKETS = 50, 20_000, 64, 8
+# A group's mean is shrunk as if the group had this many more rows with the residual 0.
+_PRIOR_ROWS = 10
+# A gain must exceed chance by this many standard deviations, plus a multiple of its largest term, because
+# a sum of few squares has a long tail.
+_DEVIATIONS, _LARGEST_TERMS = 4, 14
+
+
+def select_pairs(
+    entries: Sequence[Mapping[str, Any]], column_of: Callable[[str], Any], labels: F64 | None
+) -> str | dict[str, Any]:
+    """Return the value of the job key `pairs` for these entries of `features`.
+
+    column_of: Returns an Arrow column of the sample, or None. labels: 0, 1 or NaN for each sampled row.
+    """
+    entries = [one for one in entries if one["kind"] in _KINDS and one["name"] != INTERCEPT]
+    entries = [one for one in entries if one.get("in_requests") is None]
+    all_fit = len(entries) * (len(entries) - 1) // 2 <= MOST_PAIRS
+    has_numbers = any(one["kind"] == "numeric" for one in entries)
+    if labels is None or len(labels) < _FEWEST_ROWS or (all_fit and not has_numbers):
+        return "auto" if entries else "off"
+    rows = np.random.default_rng(0).permutation(len(labels))[:_MOST_ROWS]
+    groups, boundaries = {}, {}
+    for entry in entries:
+        name, column = entry["name"], column_of(entry.get("column") or entry["name"])
+        if column is None or pt.is_nested(column.type):
+            continue
+        column = plain(column.take(rows))
+        if entry["kind"] == "categorical":
+            groups[name] = column.dictionary_encode("encode").indices.to_numpy().astype(np.int64)
+            continue
+        numbers = numbers_of(column).values
+        edges = entry.get("boundaries") or _boundaries(numbers)
+        groups[name] = np.searchsorted([*edges, np.inf], numbers, "right")  # NaN is last
+        if entry["kind"] == "numeric" and edges and "${" not in name:  # keys cannot escape this
+            boundaries[name] = edges
+    if all_fit:
+        return {"boundaries": boundaries} if boundaries else "auto"
+    pairs = _best_pairs([one["name"] for one in entries], groups, labels[rows])
+    boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
+    return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
+
+
+def _boundaries(numbers: F64) -> list[float]:
+    """Return rounded quantiles. A very frequent value, such as 0, counts as the rows of one bucket."""
+    values, counts = np.unique(numbers[np.abs(numbers) < LARGEST_INPUT], return_counts=True)
+    starts = np.arange(len(values))
+    if len(values) > _BUCKETS:
+        sizes = np.minimum(counts, (counts.sum() - counts.max()) / (_BUCKETS - 1))
+        buckets = (np.cumsum(sizes) - sizes / 2) * _BUCKETS // sizes.sum()
+        starts = np.unique(buckets, return_index=True)[1]
+    # Edges lie between two values, and rounding moves them by at most a sixth of a bucket.
+    edges = np.append(values[:1], (values[starts[1:] - 1] + values[starts[1:]]) / 2)
+    gaps = [np.diff(edges[at - 1 : at + 2]).min() for at in range(1, len(edges))]
+    steps = zip(edges[1:].tolist(), gaps, strict=True)
+    found = [round(edge, math.ceil(-math.log10(gap / 3))) for edge, gap in steps if gap > 1e-30]
+    return [int(edge) if edge.is_integer() else edge for edge in found]
+
+
+def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[tuple[str, str]]:
+    """Return the pairs with the highest gains, followed by pairs of the most promising features."""
+    residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
+    promise = {name: (_gain(one, residuals), _entropy(one)) for name, one in groups.items()}
+    ranked = sorted(groups, key=promise.__getitem__, reverse=True)[:_MOST_FEATURES]
+    for name in 3 * [name for name in ranked if promise[name][0]]:  # backfit an additive model
+        residuals = _without_means(groups[name], residuals)
+
+    def crossed(pair: tuple[str, str]) -> I64:
+        first, second = groups[pair[0]], groups[pair[1]]
+        keys: I64 = first * (second.max() + 1) + second
+        return keys if keys.max() < len(keys) else np.unique(keys, return_inverse=True)[1]
+
+    gains = {pair: _gain(crossed(pair), residuals) for pair in combinations(ranked, 2)}
+    chosen: list[tuple[str, str]] = []
+    # Each choice lowers the gains of similar pairs, so the best gain is measured again before it is trusted.
+    while any(gains.values()) and len(chosen) < MOST_PAIRS:
+        best = max(gains, key=gains.__getitem__)
+        gains[best] = _gain(crossed(best), residuals)
+        if gains[best] == max(gains.values()) > 0:
+            chosen.append(best)
+            residuals, gains[best] = _without_means(crossed(best), residuals), 0
+
+    def are_copies(first: str, second: str) -> bool:
+        joint = _entropy(crossed((first, second)))
+        return all(abs(promise[name][1] - joint) < 0.1 * joint for name in (first, second))
+
+    # Most sparse pairs show their gain only in more rows. The sample lacks some features, such as the hour.
+    paired: list[str] = []
+    for name in (*(name for name in names if name not in groups), *ranked):
+        others = (one for one in paired if one in groups)
+        if len(chosen) < MOST_PAIRS and not any(are_copies(one, name) for one in others):
+            chosen += [(one, name) for one in paired if (one, name) not in chosen]
+            paired.append(name)
+    return chosen[:MOST_PAIRS]
+
+
+def _gain(groups: I64, residuals: F64) -> float:
+    """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it."""
+    squared = residuals**2
+    counts, sums, squares = (np.bincount(groups, one) for one in (None, residuals, squared))
+    weights = 1 / (counts - 1 + _PRIOR_ROWS)
+    covariance = weights @ (sums**2 - squares)
+    if covariance <= 0:
+        return 0.0
+    variance = 2 * weights**2 @ (squares**2 - np.bincount(groups, squared**2))
+    if (
+        covariance
+        <= _DEVIATIONS * abs(variance) ** 0.5 + _LARGEST_TERMS * (weights * squares).max()
+    ):
+        return 0.0
+    return float(covariance**2 / (weights**2 @ ((counts - 2) * sums**2 + squares)))
+
+
+def _without_means(groups: I64, residuals: F64) -> F64:
+    means = np.bincount(groups, residuals) / (np.bincount(groups) + _PRIOR_ROWS)
+    return residuals - means[groups]
+
+
+def _entropy(groups: I64) -> float:
+    """Return the entropy of the values that recur. Constants and row IDs have none."""
+    counts = np.bincount(groups)
+    shares = counts[counts > 2] / len(groups)
+    return float(-shares @ np.log(shares))
