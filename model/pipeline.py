@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from trilith.model.assemble import select
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.floor import FloorStage
@@ -125,9 +126,12 @@ class Pipeline:
         updated: The variables that already have their update for this batch.
         """
         updates: dict[str, F32] = {}
+        batch = inputs.batch
+        new = None if batch.repeats is None else np.flatnonzero(~batch.repeats)
         for stage in self.floors if floors else self.corrections:
-            if stage.variable not in updated:
-                updates |= stage.update(logits, inputs.batch, inputs.dense)
+            if stage.variable not in updated and (new is None or len(new)):
+                own = (logits, batch) if new is None else (logits[new], select(batch, new))
+                updates |= stage.update(*own, inputs.dense)
             logits = stage.apply(logits, inputs)
         return logits, updates
 

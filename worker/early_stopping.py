@@ -18,6 +18,8 @@ _HELD_SHARE, _MOST_HELD_EXAMPLES = 0.1, 32_768
 _CHECKS_PER_PASS = 16
 # The relative rise above the lowest loss that ends the passes at once. Smaller rises are often noise.
 _TOLERANCE = 0.05
+# The passes to wait for a new lowest loss. This grows with the extra passes that have helped, up to one.
+_FIRST_PATIENCE = 0.25
 
 
 class EarlyStopping:
@@ -74,7 +76,8 @@ class EarlyStopping:
             loss = loss_of(self._held)
             if loss < now.best_loss:
                 now = now._replace(best_loss=loss, best_at=made)
-            is_worse = loss > (1 + _TOLERANCE) * now.best_loss or made >= now.best_at + 1
+            patience = min(1, _FIRST_PATIENCE + now.best_at - 1)
+            is_worse = loss > (1 + _TOLERANCE) * now.best_loss or made >= now.best_at + patience
             now = now._replace(made=made, has_stopped=is_worse and made < self._passes)
             self._stream.ledger.passes = now
         return now.has_stopped
