@@ -126,8 +126,8 @@ class Pipeline:
         updated: The variables that already have their update for this batch.
         """
         updates: dict[str, F32] = {}
-        batch = inputs.batch
-        new = None if batch.repeats is None else np.flatnonzero(~batch.repeats)
+        batch, repeats = inputs.batch, inputs.batch.repeats
+        new = None if repeats is None else np.flatnonzero(~repeats)
         for stage in self.floors if floors else self.corrections:
             if stage.variable not in updated and (new is None or len(new)):
                 own = (logits, batch) if new is None else (logits[new], select(batch, new))

@@ -87,7 +87,7 @@ class _Estimator(BaseEstimator):
         # Statistics and histories, which repeated rows would distort, need a time.
         if "passes" not in model.settings["train"] and not model.settings.get("event_time"):
             for _ in range(1, min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)):
-                model.partial_fit(table, shuffle=False)
+                model._repeat(table)  # noqa: SLF001
         self.model_ = model
         return self
 

@@ -27,10 +27,9 @@ class EarlyStopping:
 
     def __init__(self, stream: AssignedStream, client: RoutingClient, passes: int) -> None:
         self._stream, self._client, self._passes = stream, client, passes
-        self._own = stream.assignment.partitions
+        self._own, self._examples = stream.assignment.partitions, 0
         self._ends = {name: stream.reached.get(name, 0) for name in self._own}
         self._held: deque[Prepared] = deque()
-        self._examples = 0
         self._until: Positions = {}
 
     def add(self, prepared: Prepared) -> None:

@@ -2,6 +2,7 @@
 
 import threading
 from collections import Counter
+from unittest.mock import patch
 
 import numpy as np
 import pyarrow as pa
@@ -14,6 +15,9 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve
+from trilith.model.features.pair_counts import PairCounts
+from trilith.model.pipeline import Pipeline
+from trilith.model.stacking import StackingStage
 from trilith.ps.shard import Shard
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -85,7 +89,7 @@ def test_a_small_table_keeps_all_passes():
 
 @pytest.mark.parametrize("train", [{}, {"workers": 2, "shards": 2}])
 def test_the_last_slates_are_trained_on_once(tmp_path, train):
-    progress, _, counts = run(tmp_path, train=train, slates={"column": "request"})
+    progress, _, counts = run(tmp_path, train=train, pairs="auto", slates={"column": "request"})
     slates = np.array([counts[n] for n in range(ROWS)]).reshape(-1, 3)
     assert (slates == slates[:, :1]).all()
     assert slates.min() == slates[-200:].max() == 1 < slates.max() < 5
@@ -142,3 +146,25 @@ def test_passes_over_the_history_stop_before_the_live_stream(tmp_path):
     )
     assert progress.passes["made"] < 5
     assert [*counts] == [*range(ROWS + 299)]
+
+
+@pytest.mark.parametrize("keys", [{}, {"shards": 2}, {"grain": "batch"}])
+def test_a_repeated_table_changes_no_output_stage(keys):
+    trained = model(pairs="auto", calibration={}, **keys).fit(clicks(2_000))
+    engine = trained._fitted.engine
+    before = engine.client.begin_pull({}, dense=True).result().dense
+    trained.partial_fit(clicks(2_000))
+    after = engine.client.begin_pull({}, dense=True).result().dense
+    same = {name for name in before if before[name].tobytes() == after[name].tobytes()}
+    assert same == {stage.variable for stage in Pipeline.of(engine.plan.make_model()).outputs}
+
+
+@pytest.mark.parametrize("keys", [{"passes": 3}, {"replay": 0.5}, {"passes": 3, "replay": 0.5}])
+def test_each_example_is_counted_and_stacked_once(keys):
+    with (
+        patch.object(PairCounts, "fill", autospec=True, side_effect=PairCounts.fill) as fill,
+        patch.object(StackingStage, "update", autospec=True, return_value={}) as update,
+    ):
+        model(pairs="auto", early_stopping=False, **keys).fit(clicks())
+    assert sum(call.args[1].batch.size for call in fill.call_args_list) == ROWS
+    assert sum(call.args[2].size for call in update.call_args_list) == ROWS

@@ -454,6 +454,11 @@ class Model:
     def _keys(self) -> Keys:
         return self._given if self._fitted is None else self._fitted.keys
 
+    def _repeat(self, data: Any) -> None:
+        """Make another pass over the table of fit(). partial_fit() would count a tiny table as new."""
+        if self._fitted is not None:
+            self._fitted.train(self._opened(data, None, self._keys, shuffle=False), is_first=True)
+
     def _engine(self, wanted: str) -> InlineEngine:
         if self._fitted is None:
             raise NotFittedError(

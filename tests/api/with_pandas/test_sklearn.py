@@ -144,3 +144,9 @@ def test_the_examples_in_the_docstrings_run():
     failed, attempted = doctest.testmod(trilith.sklearn, verbose=False)
     assert attempted
     assert not failed
+
+
+def test_the_passes_over_a_tiny_table_score_each_row_once():
+    X, y = [["ann"], ["bob"]] * 4, [0, 1] * 4
+    once, often = (Classifier(passes=passes).fit(X, y).model_.metrics for passes in (1, None))
+    assert (often["examples"], often["log_loss"]) == (80, once["log_loss"])
