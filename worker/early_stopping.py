@@ -16,10 +16,9 @@ FEWEST_RECORDS = 5_000
 _HELD_SHARE, _MOST_HELD_EXAMPLES = 0.1, 32_768
 # A deep model can overfit within a tenth of a pass.
 _CHECKS_PER_PASS = 16
-# The relative rise above the lowest loss that ends the passes at once. Smaller rises are often noise.
-_TOLERANCE = 0.05
-# The passes to wait for a new lowest loss. This grows with the extra passes that have helped, up to one.
-_FIRST_PATIENCE = 0.25
+# Passes end if the loss rises by this share above its lowest value, or does not improve for this many passes.
+# Both limits grow once extra passes have helped, because a rise is then more often noise.
+_TOLERANCE, _PATIENCE = 0.03, 0.25
 
 
 class EarlyStopping:
@@ -75,8 +74,9 @@ class EarlyStopping:
             loss = loss_of(self._held)
             if loss < now.best_loss:
                 now = now._replace(best_loss=loss, best_at=made)
-            patience = min(1, _FIRST_PATIENCE + now.best_at - 1)
-            is_worse = loss > (1 + _TOLERANCE) * now.best_loss or made >= now.best_at + patience
+            helped = min(1, now.best_at - 1)
+            is_worse = loss > now.best_loss * (1 + _TOLERANCE * (1 + helped))
+            is_worse |= made - now.best_at >= _PATIENCE + helped
             now = now._replace(made=made, has_stopped=is_worse and made < self._passes)
             self._stream.ledger.passes = now
         return now.has_stopped

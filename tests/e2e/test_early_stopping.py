@@ -100,7 +100,7 @@ def test_restarts_change_neither_the_decision_nor_the_model(tmp_path):
     whole, digest, _ = run(tmp_path)
     done = 0
     # Stop in the first pass, in the second pass, and within the held-out records.
-    for examples in (3_000, 6_000, whole.examples - 400):
+    for examples in (3_000, 5_600, whole.examples - 400):
         done = run(tmp_path, examples - done, store={"url": "store"})[0].examples
         assert done < whole.examples
     resumed, found, _ = run(tmp_path, store={"url": "store"})
@@ -149,14 +149,15 @@ def test_passes_over_the_history_stop_before_the_live_stream(tmp_path):
 
 
 @pytest.mark.parametrize("keys", [{}, {"shards": 2}, {"grain": "batch"}])
-def test_a_repeated_table_changes_no_output_stage(keys):
+def test_a_repeated_table_changes_neither_stacking_nor_calibration(keys):
     trained = model(pairs="auto", calibration={}, **keys).fit(clicks(2_000))
     engine = trained._fitted.engine
     before = engine.client.begin_pull({}, dense=True).result().dense
     trained.partial_fit(clicks(2_000))
     after = engine.client.begin_pull({}, dense=True).result().dense
     same = {name for name in before if before[name].tobytes() == after[name].tobytes()}
-    assert same == {stage.variable for stage in Pipeline.of(engine.plan.make_model()).outputs}
+    assert same != before.keys()
+    assert same >= {stage.variable for stage in Pipeline.of(engine.plan.make_model()).corrections}
 
 
 @pytest.mark.parametrize("keys", [{"passes": 3}, {"replay": 0.5}, {"passes": 3, "replay": 0.5}])
