@@ -52,6 +52,7 @@ def test_each_setting_has_the_metrics_that_it_has_alone(tmp_path: Path, models: 
         "train": {
             "batch_size": 64,
             "passes": 2,
+            "early_stopping": False,
             "metrics": {"frozen": None, "group_by": ["device"]},
         },
     }
