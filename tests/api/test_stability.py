@@ -66,7 +66,9 @@ def test_the_unit_of_the_weights_changes_neither_predictions_nor_metrics(shards)
 
 @pytest.mark.parametrize("shards", [1, 2])
 def test_weights_of_one_change_nothing_and_a_few_outliers_little(shards):
-    plain = trilith.Model(label="y", features=IDS, shards=shards).fit(clicks()).predict(clicks())
+    plain = (
+        trilith.Model("fm", label="y", features=IDS, shards=shards).fit(clicks()).predict(clicks())
+    )
     np.testing.assert_allclose(fitted(1, shards=shards).predict(clicks()), plain, rtol=1e-5)
     weights = np.ones(N)
     weights[::1000], weights[1::1000], weights[2::1000] = 1e300, 1e-300, 0
