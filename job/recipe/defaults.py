@@ -102,7 +102,8 @@ class Defaults:
             return Decision(settings.train.floor, "the job sets it", key)
         if stored is not None:
             return Decision(stored.floor.value, stored.floor.reason or "the store has none", key)
-        if settings.dense.optimizer or any(one.optimizer for one in settings.tables.values()):
+        chosen = [settings.dense.optimizer, *(one.optimizer for one in settings.tables.values())]
+        if any(one and not isinstance(one, Kalman) for one in chosen):
             return Decision(False, "the job sets an optimizer", key)
         return Decision(True, "predictions shrink while they lose to the base rate", key)
 

@@ -58,7 +58,7 @@ def test_gradients_are_central_differences(tmp_path) -> None:
         model.backward,
         inputs,
         rng,
-        ("buffer.", "module.frozen", "quantiles", "base_rate"),
+        ("buffer.", "module.frozen", "quantiles", "base_rate", "floor"),
     )
 
 
