@@ -36,7 +36,8 @@ FM, DEEP, DCN = (
 )
 LABELS = {"label": None, "labels": [{"column": "click"}, {"column": "spent", "loss": "poisson"}]}
 JOBS = {
-    "logistic": {"features": PLAIN, "negatives": {"keep": 0.5}},
+    # A linear model cannot fit the shop, so the floor would hide its weights from the comparison.
+    "logistic": {"features": PLAIN, "negatives": {"keep": 0.5}, "train": {"floor": False}},
     "fm": {
         "features": PLAIN,
         "model": FM,
