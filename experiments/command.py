@@ -29,7 +29,7 @@ CLAIMS = {
     "nightly": "LightGBM and CatBoost with live statistics, retrained each night",
     "delayed": "LightGBM on logs with delayed labels, and a backtest versus a real closed loop",
     "recommend": "top-10 recommendations versus popularity, item-to-item rules, ALS, EASE and SASRec",
-    "bars": "the BARS protocol on the first records of Criteo and Avazu",
+    "tables": "the default model versus LightGBM, CatBoost and Vowpal Wabbit, with CPU time",
     "collisions": "collision-free versus hashed embeddings (Monolith, figure 7)",
     "sync": "AUC by sync interval (Monolith, table 2)",
     "lost_updates": "AUC when shards revert to a snapshot (Monolith, 3.2.2)",
