@@ -34,8 +34,11 @@ def with_pairs(
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
     wanted, errors = given.job.settings.pairs, given.errors
+    loss = Defaults(given.job).loss
     if wanted is None:
-        return features, Decision(None)
+        reason = "weighted rows may be aggregates, whose counts would leak labels"
+        is_weighted = given.job.settings.weight and loss.logistic_labels
+        return features, Decision(None, reason if is_weighted else "", "pairs")
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
     members = _members(features, section.boundaries or {}, errors)
     if not members:
@@ -53,7 +56,6 @@ def with_pairs(
     pairs = list(dict.fromkeys(tuple(sorted(one)) for one in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
     counted = [(_alone(members[name]),) for name in singles[:_MOST_SINGLES]]
-    loss = Defaults(given.job).loss
     counts = PairCounts(
         (*counted, *((members[one], members[other]) for one, other in pairs)),
         {name: loss.heads.index(name) if loss.heads else 0 for name in loss.logistic_labels},
