@@ -35,7 +35,7 @@ def floor_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
     samples[floor.PREDICTION], samples[floor.LABEL] = predictions, batch.labels
     samples[floor.WEIGHT] = 1 if batch.weights is None else batch.weights
     samples[floor.JOINED] = joined
-    if batch.repeats is not None:  # the model may have memorized them
+    if batch.repeats is not None and not batch.repeats.all():  # later passes may release the floor
         samples[floor.WEIGHT, batch.repeats] = 0
     return samples
 

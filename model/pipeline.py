@@ -127,7 +127,8 @@ class Pipeline:
         """
         updates: dict[str, F32] = {}
         batch, repeats = inputs.batch, inputs.batch.repeats
-        new = None if repeats is None else np.flatnonzero(~repeats)
+        # A floor has its own rule for repeated examples.
+        new = None if repeats is None or floors else np.flatnonzero(~repeats)
         for stage in self.floors if floors else self.corrections:
             if stage.variable not in updated and (new is None or len(new)):
                 own = (logits, batch) if new is None else (logits[new], select(batch, new))
