@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from trilith.base.section import Name, key, section
+from trilith.base.section import Name, bounded, key, section
 from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
@@ -32,6 +32,7 @@ MOST_PAIRS = 32
 _MEASURES: tuple[Measure, ...] = ("odds", "any positive", "any negative")
 # A late action adds this much to a row's examples, because an update that starts with 0 counts as empty.
 _NEARLY_ZERO = 2.0**-30
+_Boundary = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
 
 @section
@@ -45,7 +46,7 @@ class PairsSection:
         max_length=4 * MOST_PAIRS,
         default=None,
     )
-    boundaries: dict[str, tuple[float, ...]] | None = key(
+    boundaries: dict[str, tuple[_Boundary, ...]] | None = key(
         "Bucket boundaries of numeric features, by name. Other numbers get a bucket per power of two.",
         {"price": [5, 20, 100]},
         default=None,

@@ -94,7 +94,9 @@ def test_fit_starts_anew_and_partial_fit_continues():
 
 def test_labels_can_be_passed_beside_the_data():
     table = clicks()
-    model = trilith.Model(time="ts").fit(table.select([*IDS, "ts"]), table["click"].to_numpy())
+    model = trilith.Model("fm", time="ts").fit(
+        table.select([*IDS, "ts"]), table["click"].to_numpy()
+    )
     assert model.digest() == model_of().fit(table).digest()
 
 
