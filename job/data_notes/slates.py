@@ -15,28 +15,37 @@ from trilith.ps.stream import title_of
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    import pyarrow as pa
+
     from trilith.job.data_notes.preview import DataPreview
+    from trilith.model.assemble import ExampleSpec
 
 # A column with fewer distinct values may be a device or country, which adjacent records share by chance.
 _LEAST_IDS = 30
+# In slates of two, at most half of the records repeat the one before.
+_REPEATED = 0.4
 
 
 def check_undeclared(poll: DataPreview) -> Iterator[str]:
+    return undeclared_slates(poll.examples, poll.first_chunks())
+
+
+def undeclared_slates(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -> Iterator[str]:
     """Warn if consecutive records look like one slate but the job names no slate column, which leaks labels."""
-    examples, features = poll.examples, poll.examples.features
+    features = examples.features
     if isinstance(examples.label, EventWeights):
         return  # a recommender has no slates
     is_declared = examples.explode is not None or features.slate_columns
     if is_declared or not features.is_live or not isinstance(examples.event_time, EventTimeSpec):
         return
-    records, time = next(poll.first_chunks(), None), examples.event_time.column
+    records, time = next(chunks, None), examples.event_time.column
     if records is None:
         return
     times = slate_keys(records, [time], features.missing)
     for name in (one.columns[0] for one in features.with_fids if one.columns and not one.has_many):
         ids = slate_keys(records, [name], features.missing)
         repeats = np.count_nonzero((times[1:] == times[:-1]) & (ids[1:] == ids[:-1]))
-        if 2 * repeats >= len(ids) and len(np.unique(ids[is_in_slate(ids)])) >= _LEAST_IDS:
+        if repeats >= _REPEATED * len(ids) and len(np.unique(ids[is_in_slate(ids)])) >= _LEAST_IDS:
             yield (
                 f"{repeats:,} of the first {len(ids):,} records have the same {time} and {name} as the record before. If they "
                 "were shown together, set train.metrics.impression to the column that identifies their slate: otherwise "

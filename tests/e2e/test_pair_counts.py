@@ -131,3 +131,9 @@ def test_invalid_pairs_are_rejected(tmp_path, pairs, message):
 def test_a_job_with_nothing_to_count_is_rejected(tmp_path):
     with pytest.raises(JobFileError, match="leave pairs out"):
         train(paired_job(tmp_path, features=[{"name": "item", "kind": "multi_valued"}]))
+
+
+def test_the_default_model_warns_about_undeclared_slates_of_two():
+    log = [one | {"ts": FIRST_S + at // 2, "user": at // 2} for at, one in enumerate(LOG[:301])]
+    with pytest.warns(trilith.DataWarning, match="same ts and user"):
+        trilith.Model(label="click", time="ts", features=[USER, ITEM]).fit(log)

@@ -26,7 +26,9 @@ from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
+from trilith.ingest.sources.memory import MemorySource
 from trilith.job.data_notes.ids import rounded_ids
+from trilith.job.data_notes.slates import undeclared_slates
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
 from trilith.worker.stream.replay import FIRST_REPLAY
@@ -218,6 +220,11 @@ class Fitted:
         else:
             source = data.source(self.job, plan)
         notes = plan.data_notes(source) if is_first and plan.data_notes else ()
+        if is_first and isinstance(source, MemorySource):  # a table has no preview
+            notes = [
+                *notes,
+                *undeclared_slates(plan.examples, (x.columns for x in source.read("", 0))),
+            ]
         for note in (*plan.warnings, *notes):
             self._warn_once(note)
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
