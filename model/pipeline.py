@@ -82,6 +82,7 @@ class Pipeline:
         # Training runs the floors apart from the other output stages, because the guard needs their input.
         self.floors = [stage for stage in self.outputs if stage.name == FloorStage.name]
         self.corrections = [stage for stage in self.outputs if stage not in self.floors]
+        self.outputs = [*self.corrections, *self.floors]
         self.core, self.core_layout = make_core(layout), layout
         self.row_width, self.leading_zeros = self.core.row_width, self.core.leading_zeros
         # A core may have a fast path that processes the features that candidates share only once.

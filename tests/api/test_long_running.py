@@ -144,7 +144,8 @@ def test_a_table_sorted_by_label_trains_like_any_other(keys):
     ):
         assert model.metrics["auc"] == pytest.approx(expected, abs=0.02)
         assert model.predict(test).mean() == pytest.approx(rate, abs=0.05)
-    assert model_of(time=None, **keys).fit(by_label, shuffle=False).predict(test).mean() > 0.8
+    unprotected = model_of(time=None, floor=False, **keys).fit(by_label, shuffle=False)
+    assert unprotected.predict(test).mean() > 0.8
 
 
 def test_reshuffled_epochs_count_once_in_the_metrics():

@@ -273,7 +273,10 @@ def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
         rejected = trilith("train", other, "--store", store, "--reset", typo)
         assert rejected.exit_code == 2
         assert f"cannot reset {typo!r}" in rejected.output
-        assert "default, default.1, default.2, gains, item, linear, quantiles" in rejected.output
+        assert (
+            "default, default.1, default.2, floor, gains, item, linear, quantiles"
+            in rejected.output
+        )
     assert trilith("train", job, "--store", tmp_path / "new", "--reset", "nope").exit_code == 2
     elsewhere = trilith("train", job, "--store", "nosuch://bucket/store")
     assert elsewhere.exit_code == 2

@@ -105,7 +105,9 @@ def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
     tmp_path, monkeypatch
 ) -> None:
     labels = [{"column": "click"}, {"column": "spent", "loss": "poisson"}]
-    job = shop_job(tmp_path, model={**TORCH, "served_by": "onnx"}, label=None, labels=labels)
+    # The floor would flatten this weak model's predictions, and hide differences.
+    keys = {"label": None, "labels": labels, "train": {"batch_size": 50, "floor": False}}
+    job = shop_job(tmp_path, model={**TORCH, "served_by": "onnx"}, **keys)
     check_export(job)
     predictor = stored(job).predictor(SystemClock())
     requested = query(predictor, {}, records(30))

@@ -43,10 +43,10 @@ CORRECTED = {"statistics": "auto", "calibration": {"by": "user", "values": [1, 2
 LABELS = [{"column": "click"}, {"column": "spent", "loss": "poisson"}, {"column": "odd"}]
 
 
-def job_in(folder, shown=RECORDS, shards=1, **keys):
+def job_in(folder, shown=RECORDS, shards=1, floor=None, **keys):
     folder.mkdir(exist_ok=True)
     features = [USER, ITEM, {"name": "age", "kind": "numeric"}]
-    settings = {"batch_size": BATCH, "shards": shards}
+    settings = {"batch_size": BATCH, "shards": shards, "floor": floor}
     return shop_job(folder, shown, features=features, train=settings, **keys)
 
 
@@ -156,7 +156,7 @@ def test_a_registered_stage_runs_on_single_records(registry, stage):
 
 @pytest.mark.parametrize("shards", [2, *more([1])])
 def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
-    keys = {"model": DEEP, "label": None, "labels": LABELS, **CORRECTED}
+    keys = {"model": DEEP, "label": None, "labels": LABELS, "floor": False, **CORRECTED}
     job = check_every_path(tmp_path, shards=shards, **keys)
     check_export(job)
     dense = variables(job)
@@ -199,5 +199,5 @@ def test_a_stacked_module_keeps_the_inputs_that_it_has_in_an_unstacked_store(tmp
     plan = resolve(load_job(check_every_path(tmp_path, **keys)))
     released = replace(describe(plan.shards), recipe=None, dense={})
     new, old = plan.make_model(), plan.fitted(TrainedModel(released)).make_model()
-    assert (len(new.outputs), len(old.outputs)) == (1, 0)
+    assert (len(new.corrections), len(old.corrections)) == (1, 0)
     assert new.core_layout.numbers == old.core_layout.numbers != new.spec.layout.numbers

@@ -56,7 +56,7 @@ def digest_of(plan: Plan, numbers: tuple[int, int], batches: int) -> str:
     chosen = SecondAfter(spec.options[BASE], numbers, batches)
 
     def make_model() -> Model:
-        return Pipeline(make_core, replace(spec, options={BASE: chosen}))
+        return Pipeline(make_core, replace(spec, options={**spec.options, BASE: chosen}))
 
     plan = replace(plan, make_model=make_model, fit_model=None, store=None)
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
