@@ -49,13 +49,15 @@ class FactorisationMachine:
 
     def forward(self, inputs: Inputs) -> F32:
         x = self._scratch.matrix("x", inputs.batch.size, self._width)
-        logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense, self._is_precise)
+        # A prediction must not depend on the row's position in its batch.
+        is_precise = self._is_precise or not inputs.has_labels
+        logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense, is_precise)
         sums = self._embedding.forward_pairs(inputs, logits, x, self._columns)
         self._pending.put(inputs, (x, sums))
         return logits
 
     def forward_candidates(self, candidates: Candidates) -> F32:
-        logits = linear_logits(candidates.dense[LINEAR], candidates.numbers, self._is_precise)
+        logits = linear_logits(candidates.dense[LINEAR], candidates.numbers, precise=True)
         nowhere = np.empty((0, 0), np.float32)
         self._embedding.add_candidates(candidates, logits, nowhere.reshape(-1), nowhere)
         return logits
