@@ -314,12 +314,13 @@ class ServingConfig:
     @property
     def servers(self) -> tuple[Self, ...]:
         """The settings of each replica, on consecutive ports."""
-        return tuple(
-            replace(
-                self,
-                port=self.port and self.port + number,
-                http_port=self.http_port and self.http_port + number,
-                metrics_port=self.metrics_port and self.metrics_port + number,
-            )
-            for number in range(self.replicas)
+        return tuple(map(self.server, range(self.replicas)))
+
+    def server(self, number: int) -> Self:
+        """Return the settings of one replica."""
+        return replace(
+            self,
+            port=self.port and self.port + number,
+            http_port=self.http_port and self.http_port + number,
+            metrics_port=self.metrics_port and self.metrics_port + number,
         )

@@ -22,6 +22,7 @@ _TABLE = {
     "operation>operator_sections plan stream warmup",
     ("cluster", "tools"): "compare demo evaluation load report scoring stored_model",
     ("cluster.admin", "cli"): "cli>admin",
+    ("cluster.admin", "cluster.admin"): "target>client",
     ("cluster.admin.cli", "cli.admin"): "operating>long_operations",
     ("cluster.ahead", "base.jit"): "signatures",
     ("cluster.ahead", "job.ahead"): "job_alone>standalone_plan",

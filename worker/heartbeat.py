@@ -92,6 +92,7 @@ class DesiredWorkerState:
     barrier: If set, pause with no call in flight and report this number.
     state_request: When this increases, report the current state for a checkpoint.
     wait: After that report, pause until this is cleared, so that the checkpoint falls between two batches.
+    beat_s: If set, the heartbeat interval for the current number of workers.
     """
 
     routing_table: RoutingTable
@@ -100,6 +101,7 @@ class DesiredWorkerState:
     state_request: int = 0
     wait: bool = False
     stop: bool = False
+    beat_s: float | None = None
 
 
 class WorkerCoordination(Protocol):

@@ -239,6 +239,7 @@ class HeartbeatThread:
             )
             if not outdated and desired != known:
                 self._desired = desired
+                self._beat_s = desired.beat_s or self._beat_s
                 self._received += 1
                 # A checkpoint's state request does not change the phase of a finished or paused worker.
                 is_moved = known is None or desired != replace(

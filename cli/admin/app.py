@@ -13,6 +13,7 @@ from trilith.cli.admin.operations import (
     restore,
     resume,
     rollback,
+    scale,
 )
 from trilith.cli.admin.snapshot import export, list_, prune, snapshot_app, verify
 from trilith.cli.admin.status import status, tables, top
@@ -37,7 +38,7 @@ _STATUS, _OPERATIONS, _CHECKPOINTS = "Status", "Operations on a running job", "C
 for command in (status, top, tables):
     app.command(rich_help_panel=_STATUS)(command)
 app.add_typer(inspect_app, name="inspect", rich_help_panel=_STATUS)
-for command in (rollback, restore, reshard, failover, pause, resume, expire, cancel):
+for command in (rollback, restore, reshard, scale, failover, pause, resume, expire, cancel):
     app.command(rich_help_panel=_OPERATIONS)(command)
 app.add_typer(snapshot_app, name="snapshot", rich_help_panel=_CHECKPOINTS)
 app.command(rich_help_panel=_CHECKPOINTS)(diff)

@@ -1,9 +1,10 @@
-"""The ps-admin commands rollback, restore, reshard, failover, pause, resume, expire and cancel."""
+"""The ps-admin commands rollback, restore, reshard, scale, failover, pause, resume, expire and cancel."""
 
 from __future__ import annotations
 
 import re
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -174,6 +175,29 @@ def reshard(
 
     question = "Pause training to reshard?" if job is not None else "Reshard the store?"
     run_confirmed(session, change, _reshard_text, question, yes=yes, dry_run=dry_run)
+
+
+@on_target
+def scale(
+    session: Session,
+    workers: Annotated[int | None, typer.Option(min=1, max=1024, help="Workers to run.")] = None,
+    replicas: Annotated[int | None, typer.Option(min=1, max=64, help="Replicas to run.")] = None,
+) -> None:
+    """Change the numbers of workers and replicas of a job on Ray, while it trains and serves.
+
+    The numbers last until the job is stopped or replaced. With serve.parts, replicas are counted per part.
+
+    \b
+    Examples:
+      ps-admin scale --workers 8 -t runs/clicks/store
+      ps-admin scale --workers 2 --replicas 3 --json
+    """
+    if workers is None and replicas is None:
+        raise SpecError("there is nothing to change; pass --workers, --replicas or both")
+    job = session.job()
+    change = partial(job.scale, workers=workers, replicas=replicas)
+    done = operate(job, operation_names.SCALE, "scaling", change)
+    session.show(done, lambda: str(done))
 
 
 @on_target

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.table import Table
 
-    from trilith.cluster.admin.target import AdminTarget
+    from trilith.cluster.admin.client import AdminClient
     from trilith.cluster.coordinator.reports import (
         GuardStatus,
         JobStatus,
@@ -44,7 +44,7 @@ _METRICS_COLUMNS = 80
 _KEYS = "q to quit"
 
 
-def watch(job: AdminTarget, first: JobStatus, interval_s: float) -> None:
+def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
     """Refresh the status every interval_s seconds until the user presses q or Ctrl-C.
 
     If the job does not respond, its last status stays on the screen. Other errors are raised.

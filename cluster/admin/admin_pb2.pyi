@@ -1232,6 +1232,50 @@ class ReshardReport(google.protobuf.message.Message):
 Global___ReshardReport: typing_extensions.TypeAlias = ReshardReport
 
 @typing.final
+class ScaleRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WORKERS_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
+    workers: builtins.int
+    replicas: builtins.int
+    def __init__(
+        self,
+        *,
+        workers: builtins.int | None = ...,
+        replicas: builtins.int | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_replicas", b"_replicas"]) -> typing.Literal["replicas"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_workers", b"_workers"]) -> typing.Literal["workers"] | None: ...
+
+Global___ScaleRequest: typing_extensions.TypeAlias = ScaleRequest
+
+@typing.final
+class ScaleReport(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    WORKERS_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
+    PARTITIONS_FIELD_NUMBER: builtins.int
+    workers: builtins.int
+    replicas: builtins.int
+    partitions: builtins.int
+    def __init__(
+        self,
+        *,
+        workers: builtins.int = ...,
+        replicas: builtins.int = ...,
+        partitions: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["partitions", b"partitions", "replicas", b"replicas", "workers", b"workers"]) -> None: ...
+
+Global___ScaleReport: typing_extensions.TypeAlias = ScaleReport
+
+@typing.final
 class FailoverRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

@@ -94,6 +94,11 @@ class AdminStub(object):
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardRequest.SerializeToString,
                 response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardReport.FromString,
                 _registered_method=True)
+        self.Scale = channel.unary_unary(
+                '/trilith.admin.v1.Admin/Scale',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleReport.FromString,
+                _registered_method=True)
         self.Failover = channel.unary_unary(
                 '/trilith.admin.v1.Admin/Failover',
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.FailoverRequest.SerializeToString,
@@ -207,6 +212,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Scale(self, request, context):
+        """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Failover(self, request, context):
         """Promote a shard's standby, or restore the shard from the store.
         """
@@ -296,6 +308,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Reshard,
                     request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardRequest.FromString,
                     response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardReport.SerializeToString,
+            ),
+            'Scale': grpc.unary_unary_rpc_method_handler(
+                    servicer.Scale,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleReport.SerializeToString,
             ),
             'Failover': grpc.unary_unary_rpc_method_handler(
                     servicer.Failover,
@@ -586,6 +603,33 @@ class Admin(object):
             '/trilith.admin.v1.Admin/Reshard',
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardRequest.SerializeToString,
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ReshardReport.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Scale(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/Scale',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.ScaleReport.FromString,
             options,
             channel_credentials,
             insecure,

@@ -177,6 +177,22 @@ _AdminReshardType = typing_extensions.TypeVar(
     ],
 )
 
+_AdminScaleType = typing_extensions.TypeVar(
+    '_AdminScaleType',
+    grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ScaleRequest,
+        trilith.cluster.admin.admin_pb2.ScaleReport,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ScaleRequest,
+        trilith.cluster.admin.admin_pb2.ScaleReport,
+    ],
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ScaleRequest,
+        trilith.cluster.admin.admin_pb2.ScaleReport,
+    ],
+)
+
 _AdminFailoverType = typing_extensions.TypeVar(
     '_AdminFailoverType',
     grpc.UnaryUnaryMultiCallable[
@@ -273,7 +289,7 @@ _AdminServeModelsType = typing_extensions.TypeVar(
     ],
 )
 
-class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminCancelType, _AdminServeModelsType]):
+class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminCancelType, _AdminServeModelsType]):
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -328,6 +344,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
         grpc.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.ReshardRequest,
             trilith.cluster.admin.admin_pb2.ReshardReport,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.ScaleRequest,
+            trilith.cluster.admin.admin_pb2.ScaleReport,
         ],
         grpc.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.FailoverRequest,
@@ -394,6 +414,10 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
             trilith.cluster.admin.admin_pb2.ReshardReport,
         ],
         grpc.aio.UnaryUnaryMultiCallable[
+            trilith.cluster.admin.admin_pb2.ScaleRequest,
+            trilith.cluster.admin.admin_pb2.ScaleReport,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
             trilith.cluster.admin.admin_pb2.FailoverRequest,
             trilith.cluster.admin.admin_pb2.FailoverReport,
         ],
@@ -445,6 +469,9 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
 
     Reshard: _AdminReshardType
     """Change the number of shards."""
+
+    Scale: _AdminScaleType
+    """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is."""
 
     Failover: _AdminFailoverType
     """Promote a shard's standby, or restore the shard from the store."""
@@ -500,6 +527,10 @@ AdminAsyncStub: typing_extensions.TypeAlias = AdminStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.ReshardRequest,
         trilith.cluster.admin.admin_pb2.ReshardReport,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.cluster.admin.admin_pb2.ScaleRequest,
+        trilith.cluster.admin.admin_pb2.ScaleReport,
     ],
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.cluster.admin.admin_pb2.FailoverRequest,
@@ -616,6 +647,14 @@ class AdminServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.cluster.admin.admin_pb2.ReshardReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ReshardReport]]:
         """Change the number of shards."""
+
+    @abc.abstractmethod
+    def Scale(
+        self,
+        request: trilith.cluster.admin.admin_pb2.ScaleRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ScaleReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ScaleReport]]:
+        """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is."""
 
     @abc.abstractmethod
     def Failover(

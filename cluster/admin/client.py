@@ -29,6 +29,7 @@ from trilith.cluster.coordinator.reports import (
     PruneReport,
     ReshardReport,
     RollbackReport,
+    ScaleReport,
     ServedModel,
 )
 from trilith.ps.grpc_errors import FACTS_KEY, KIND_KEY, error_of
@@ -50,7 +51,7 @@ _Response = TypeVar("_Response")
 # Deadlines for status calls, and for calls that wait for the store or for a batch boundary.
 QUICK_S = 20.0
 LONG_S = 600.0
-# Resharding may have to wait for new machines to start.
+# Resharding and scaling may have to wait for new machines to start.
 RESHARD_S = 3_600.0
 # An invalid slot, sent with a feature name so that older jobs that ignore the name reject the call.
 _NO_SLOT = 1 << 16
@@ -72,10 +73,11 @@ _LONGEST_RESPONSE_BYTES = 256 << 20
 
 
 class AdminClient(Closing):
-    """An AdminTarget that operates a running job from another process. Thread-safe; close it after use.
+    """A client that operates a running job from another process. Thread-safe; close it after use.
 
-    Methods re-raise the job's errors. They also raise AdminUnreachableError, AdminRefusedError,
-    AdminTimeoutError, AdminFaultError or, for any other failure, AdminError.
+    Methods re-raise the job's errors: JobBusyError if they wait too long, NoStoreError if the job has no
+    store, NoCheckpointError if a checkpoint is missing, and SpecError for an invalid request. They also raise
+    AdminUnreachableError, AdminRefusedError, AdminTimeoutError, AdminFaultError or, otherwise, AdminError.
     """
 
     def __init__(
@@ -112,16 +114,19 @@ class AdminClient(Closing):
         self._channel.close()
 
     def status(self, *, within_s: float = QUICK_S) -> JobStatus:
+        """Return the job's status without waiting for training."""
         response = self._call(self._stub.GetStatus, pb.GetStatusRequest(), within_s)
         return report_of(JobStatus, response)
 
     def tables(self) -> list[TableStatus]:
+        """Return the status of every embedding table."""
         response = self._call(self._stub.ListTables, pb.ListTablesRequest(), QUICK_S)
         return [report_of(TableStatus, table) for table in response.tables]
 
     def inspect_fid(
         self, fid: int, table: str | None, feature: str | None = None
     ) -> list[InspectedRow]:
+        """Return a feature ID's rows in `table`, or in all tables. `feature` is the name of its feature."""
         request = pb.InspectFidRequest(fid=fid, table=table, feature=feature)
         response = self._call(self._stub.InspectFid, request, QUICK_S)
         return [report_of(InspectedRow, row) for row in response.rows]
@@ -129,6 +134,7 @@ class AdminClient(Closing):
     def inspect_slot(
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
+        """Summarize a feature's embeddings, with up to `rows` per table. `slot` is its number or name."""
         number, name = (_NO_SLOT, slot) if isinstance(slot, str) else (slot, None)
         request = pb.InspectSlotRequest(
             slot=number,
@@ -142,46 +148,61 @@ class AdminClient(Closing):
         return [report_of(InspectedSlot, slot) for slot in response.slots]
 
     def checkpoints(self) -> list[Checkpoint]:
+        """Return the checkpoints in the store, oldest first."""
         request = pb.ListCheckpointsRequest()
         response = self._call(self._stub.ListCheckpoints, request, LONG_S)
         return [report_of(Checkpoint, checkpoint) for checkpoint in response.checkpoints]
 
     def create_snapshot(self, name: str) -> Checkpoint:
+        """Write a checkpoint with all shards at the same stream offsets, and keep it as a named snapshot."""
         request = pb.CreateSnapshotRequest(name=name)
         response = self._call(self._stub.CreateSnapshot, request, LONG_S, changes=True)
         return report_of(Checkpoint, response)
 
     def prune(self, *, dry_run: bool) -> PruneReport:
+        """Delete the checkpoints and files that exceed the retention limits."""
         request = pb.PruneRequest(dry_run=dry_run)
         response = self._call(self._stub.Prune, request, LONG_S, changes=not dry_run)
         return report_of(PruneReport, response)
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
+        """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
         ranges = {partition: ranges_message(each) for partition, each in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
         response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
         return report_of(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
+        """Change the number of shards."""
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
         response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
         return report_of(ReshardReport, response)
 
+    def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
+        """Change the numbers of workers and replicas. None keeps a number."""
+        request = pb.ScaleRequest(workers=workers, replicas=replicas)
+        response = self._call(self._stub.Scale, request, RESHARD_S, changes=True)
+        return report_of(ScaleReport, response)
+
     def failover(self, shard: int) -> FailoverReport:
+        """Promote the shard's standby, or restore the shard from the store."""
         request = pb.FailoverRequest(shard=shard)
         response = self._call(self._stub.Failover, request, LONG_S, changes=True)
         return report_of(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
+        """Pause training, or publishing to replicas. Serving continues. Idempotent."""
         request = pb.PauseRequest(what=pausable_message(what))
         self._call(self._stub.Pause, request, LONG_S, changes=True)
 
     def resume(self, what: Pausable) -> None:
+        """Resume training or publishing, whether an operator or the anomaly guard paused it. Idempotent."""
         request = pb.ResumeRequest(what=pausable_message(what))
         self._call(self._stub.Resume, request, LONG_S, changes=True)
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
+        """Free all expired rows now, and return their number per table."""
         request = pb.ExpireRequest(dry_run=dry_run)
         response = self._call(self._stub.Expire, request, LONG_S, changes=not dry_run)
         if response.dry_run != dry_run:
@@ -193,15 +214,24 @@ class AdminClient(Closing):
         return dict(sorted(response.rows.items()))
 
     def cancel(self, name: str | None = None) -> Operation:
+        """Cancel a waiting operation by name, or the only running operation if `name` is None.
+
+        Returns once the operation has ended. Raises JobBusyError if it has already begun to change the job.
+        """
         response = self._call(self._stub.Cancel, pb.CancelRequest(name=name), LONG_S)
         return report_of(Operation, response.operation)
 
     def models(self) -> list[ServedModel]:
+        """Return the served models, with the live model first."""
         return self._serve_models(pb.ServeModelsRequest())
 
     def add_model(
         self, source: ModelSource, share: float, *, new_columns: bool
     ) -> list[ServedModel]:
+        """Serve another job's model as a challenger, with a share of the requests.
+
+        new_columns: Allow the model to read columns that requests do not contain yet.
+        """
         add = pb.AddModel(
             text=source.text,
             file=source.file,
@@ -213,13 +243,16 @@ class AdminClient(Closing):
         return self._serve_models(pb.ServeModelsRequest(add=add))
 
     def share_model(self, name: str, share: float) -> list[ServedModel]:
+        """Change a challenger's share of the requests."""
         change = pb.ShareModel(name=name, share=share)
         return self._serve_models(pb.ServeModelsRequest(share=change))
 
     def remove_model(self, name: str) -> list[ServedModel]:
+        """Stop serving a challenger."""
         return self._serve_models(pb.ServeModelsRequest(remove=name))
 
     def promote(self, name: str, *, max_behind_s: float) -> list[ServedModel]:
+        """Make a challenger the live model, and return once every server has switched."""
         change = pb.PromoteModel(name=name, max_behind_s=max_behind_s)
         return self._serve_models(pb.ServeModelsRequest(promote=change))
 

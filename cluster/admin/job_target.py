@@ -5,12 +5,13 @@ from __future__ import annotations
 import threading
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import Journal
-from trilith.cluster.coordinator.operations import inspection, models, snapshot
+from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
 from trilith.cluster.coordinator.operations.failover import check_shard, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard
 from trilith.cluster.coordinator.operations.rollback import (
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
         PruneReport,
         ReshardReport,
         RollbackReport,
+        ScaleReport,
         ServedModel,
     )
     from trilith.ps.row_order import RowOrder
@@ -55,7 +57,7 @@ _LONG_TURN_S = 600.0
 
 
 class JobTarget:
-    """Runs admin commands on a job's coordinator. A coordinator restart clears any pause."""
+    """Runs AdminClient's requests on a job's coordinator. A coordinator restart clears any pause."""
 
     def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
         self._coordinator = coordinator
@@ -155,6 +157,10 @@ class JobTarget:
         return self._operate(
             operation_names.reshard(shards), do, journal.reshard_line, is_single=True
         )
+
+    def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
+        do = partial(scaling.scale, self._coordinator, workers, replicas)
+        return self._operate(operation_names.SCALE, do, str, is_single=True)
 
     def failover(self, shard: int) -> FailoverReport:
         return self._operate(

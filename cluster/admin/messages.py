@@ -26,6 +26,7 @@ from trilith.cluster.coordinator.reports import (
     PruneReport,
     ReshardReport,
     RollbackReport,
+    ScaleReport,
     ServedModel,
     Trainer,
 )
@@ -170,6 +171,7 @@ for _kind in (
     PruneReport,
     RollbackReport,
     ReshardReport,
+    ScaleReport,
     FailoverReport,
     ShardStatus,
     ReplicaStatus,

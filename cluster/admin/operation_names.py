@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
 PRUNE = "prune"
 EXPIRE = "expire"
+SCALE = "scale"
 
 
 def snapshot(name: str) -> str:

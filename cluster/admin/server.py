@@ -16,7 +16,7 @@ from trilith.cluster.admin.service import MOST_OPERATIONS, AdminService
 from trilith.job.schema.operator_sections import AdminSection
 
 if TYPE_CHECKING:
-    from trilith.cluster.admin.target import AdminTarget
+    from trilith.cluster.admin.job_target import JobTarget
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Admin"].full_name
 
@@ -34,7 +34,7 @@ _GRACE_S = 1.0
 class AdminServer(Running):
     """The server of a job's admin service. Start and stop it from the same thread."""
 
-    def __init__(self, target: AdminTarget, settings: AdminSection | None = None) -> None:
+    def __init__(self, target: JobTarget, settings: AdminSection | None = None) -> None:
         """Create the server. Raises SpecError if the settings would expose the job without protection."""
         self.settings = settings or AdminSection()
         check_settings(self.settings)

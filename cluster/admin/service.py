@@ -22,7 +22,7 @@ from trilith.ps.store.serving_record import ModelSource
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from trilith.cluster.admin.target import AdminTarget
+    from trilith.cluster.admin.job_target import JobTarget
     from trilith.cluster.coordinator.reports import ServedModel
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ class AdminService(pb_grpc.AdminServicer):
     completion unless it is canceled, even if the client disconnects.
     """
 
-    def __init__(self, target: AdminTarget) -> None:
+    def __init__(self, target: JobTarget) -> None:
         self._target = target
         self._operating = threading.BoundedSemaphore(MOST_OPERATIONS)
 
@@ -142,6 +142,13 @@ class AdminService(pb_grpc.AdminServicer):
             return message_of(pb.ReshardReport, report)
 
         return self._operate(f"reshard to {request.shards}", context, work, dry_run=request.dry_run)
+
+    def Scale(self, request: pb.ScaleRequest, context: grpc.ServicerContext) -> pb.ScaleReport:  # noqa: N802
+        def work() -> pb.ScaleReport:
+            given = {field.name: count for field, count in request.ListFields()}
+            return message_of(pb.ScaleReport, self._target.scale(**given))
+
+        return self._operate("scale", context, work)
 
     def Failover(  # noqa: N802
         self, request: pb.FailoverRequest, context: grpc.ServicerContext
@@ -248,7 +255,7 @@ def _check_ranges(partition: str, ranges: Iterable[tuple[int, int]]) -> None:
             )
 
 
-def _serve_models(job: AdminTarget, request: pb.ServeModelsRequest) -> list[ServedModel]:
+def _serve_models(job: JobTarget, request: pb.ServeModelsRequest) -> list[ServedModel]:
     match request.WhichOneof("change"):
         case "add":
             add = request.add

@@ -132,7 +132,7 @@ class Coordinator:
                 store.close()
                 raise
         self.plan = plan
-        members = Members(clock)
+        members = Members(clock, fleet.workers, fleet.replicas)
         compatibility = Compatibility(code_fingerprint(), notify)
         self.job = CoordinatorContext(
             plan=plan,

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
@@ -60,6 +61,15 @@ class Fleet(Protocol):
 
     def retire(self, shards: int) -> None:
         """Stop the instances of all shards numbered `shards` and above."""
+        ...
+
+    def scaling(
+        self, workers: int, replicas: int, deadline_s: float, requested: WaitReporter
+    ) -> AbstractContextManager[Callable[[], None]]:
+        """Start the missing processes, and yield a function that durably commits the new numbers.
+
+        On exit, the processes beyond the committed numbers stop. Raises SpecError, or as resize() does.
+        """
         ...
 
     def let_go(self) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
+from trilith.cluster.coordinator.pace import beat_s
 from trilith.ps.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, rows_at
 from trilith.worker.heartbeat import DesiredWorkerState
@@ -47,6 +48,7 @@ class Heartbeats:
         self._check_in_charge()
         # A process that was replaced may still run. Its heartbeat must not hide that of its successor.
         is_current = job.fleet.worker_process(heartbeat.worker) in (None, heartbeat.process)
+        is_current &= heartbeat.worker < job.fleet.workers  # else it is being added or removed
         if not is_current or not job.compatibility.admits(f"worker {heartbeat.worker}", heartbeat):
             return DesiredWorkerState(job.leaders.routing_table, stop=self.ending)
         before = job.members.worker(heartbeat.worker)
@@ -68,6 +70,7 @@ class Heartbeats:
             barrier=job.barrier.number,
             state_request=self._checkpoints.state_request,
             wait=self._checkpoints.is_cutting,
+            beat_s=beat_s(job.fleet.workers),
             stop=self.ending,
         )
 

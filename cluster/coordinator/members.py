@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, field
+from math import inf
 from operator import is_not
 from typing import TYPE_CHECKING
 
@@ -59,7 +60,8 @@ _POLL_S = 2.0
 class Members:
     """A thread-safe registry of heartbeats, which also combines the workers' offsets and metrics."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, workers: float = inf, replicas: float = inf) -> None:
+        self._worker_count, self._replica_count = workers, replicas
         self._changed = threading.Condition()
         # Time in which this process was paused does not count as silence of others.
         self._attention = Stopwatch(clock, _POLL_S)
@@ -75,15 +77,24 @@ class Members:
         with self._changed:
             self._counting = _Counting(carried, since)
 
+    def resize(self, workers: int, replicas: int) -> None:
+        """Forget and ignore the processes beyond these numbers. The metrics of removed workers are kept."""
+        with self._changed:
+            self._worker_count, self._replica_count = workers, replicas
+            self._workers = {n: heard for n, heard in self._workers.items() if n < workers}
+            self._replicas = {n: heard for n, heard in self._replicas.items() if n < replicas}
+
     def record(self, report: WorkerHeartbeat) -> None:
         with self._changed:
-            self._workers[report.worker] = (report, self._attention.look())
+            if report.worker < self._worker_count:
+                self._workers[report.worker] = (report, self._attention.look())
             self._count(report)
             self._changed.notify_all()
 
     def record_replica(self, report: ReplicaHeartbeat) -> None:
         with self._changed:
-            self._replicas[report.replica] = (report, self._attention.look())
+            if report.replica < self._replica_count:
+                self._replicas[report.replica] = (report, self._attention.look())
             self._changed.notify_all()
 
     def worker(self, number: int) -> WorkerHeartbeat | None:

@@ -206,6 +206,21 @@ class ReshardReport:
 
 
 @dataclass(frozen=True, slots=True)
+class ScaleReport:
+    """A job's size after scaling. `replicas` is per part of the model, and `partitions` are the stream's."""
+
+    workers: int
+    replicas: int
+    partitions: int
+
+    def __str__(self) -> str:
+        text = f"the job has {self.workers} worker(s) and {self.replicas} replica(s)"
+        if 0 < self.partitions < self.workers:
+            text += f"; at most {self.partitions} worker(s) can train, unless the stream gets more partitions"
+        return text
+
+
+@dataclass(frozen=True, slots=True)
 class FailoverReport:
     """The result of replacing a shard's leader. Training resumes from the stream offsets `positions`."""
 

@@ -159,7 +159,7 @@ def make_replica(
         specs=plan.shard_specs,
         features=plan.examples.features,
         make_model=plan.make_model,
-        config=with_events(config or plan.serve.servers[number], plan, events_at),
+        config=with_events(config or plan.serve.server(number), plan, events_at),
         coordination=coordination,
         connect=connect,
         store=store,

@@ -163,7 +163,7 @@ class RunningJob:
         return JobSnapshot(
             status=status,
             wanted=DesiredProcesses(
-                job.shards, len(job.fleet.instances(0)) - 1, job.fleet.workers, plan.serve.replicas
+                job.shards, len(job.fleet.instances(0)) - 1, job.fleet.workers, job.fleet.replicas
             ),
             window_positives=0.0
             if window is None

@@ -50,6 +50,7 @@ class StatusPageSection:
 
 
 # required: never two on one machine. preferred: on separate machines if there are enough.
+MAX_WORKERS, MAX_REPLICAS = 1_024, 64
 Apart = Literal["required", "preferred"]
 
 
@@ -119,7 +120,7 @@ class ClusterSection:
         "Number of training processes. Each stream partition is read by one worker at a time.",
         4,
         ge=1,
-        le=1_024,
+        le=MAX_WORKERS,
         default=1,
     )
     replicas: int | None = key(
@@ -127,7 +128,7 @@ class ClusterSection:
         "train`.",
         2,
         ge=0,
-        le=64,
+        le=MAX_REPLICAS,
         default=None,
     )
     staleness: int = key(

@@ -28,7 +28,6 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.events_service.server import EventsServer
 
 if TYPE_CHECKING:
-    from trilith.cluster.admin.target import AdminTarget
     from trilith.cluster.coordinator.reports import ReshardReport
 
 
@@ -40,7 +39,7 @@ class _Planning(JobTarget):
         return super().reshard(shards, dry_run=True)
 
 
-def a_job(folder: Path, stack: ExitStack) -> AdminTarget:
+def a_job(folder: Path, stack: ExitStack) -> JobTarget:
     """Start a job in this process, and wait until it has trained on its stream and saved a checkpoint."""
     job = Job("counting", shards=2, records=700, replicas=0, store=folder, commit_every_s=0.05)
     run = stack.enter_context(LocalRun(plan_of(job), clock=SystemClock(), serve=False))

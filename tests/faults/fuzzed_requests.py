@@ -75,6 +75,7 @@ _MESSAGES: dict[str, dict[str, list[Message]]] = {
             "Prune": admin.PruneRequest(dry_run=True),
             "Rollback": admin.RollbackRequest(epoch=3, skips=_SKIPS, dry_run=True),
             "Reshard": admin.ReshardRequest(shards=3, dry_run=True),
+            "Scale": admin.ScaleRequest(workers=2, replicas=1),
             "Failover": admin.FailoverRequest(shard=7),
             "Pause": admin.PauseRequest(what=admin.PAUSABLE_PUBLISHING),
             "Resume": admin.ResumeRequest(what=admin.PAUSABLE_PUBLISHING),

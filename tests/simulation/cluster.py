@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 _RETRY_S = 2.0
 _POLL_S = 0.1
+_DRAIN_S = 0.3
 _LATE_TASK_S = 1.5
 
 
@@ -120,7 +121,8 @@ class Cluster:
     """The processes of one job, their network and their store.
 
     messages: what coordinators told the user.
-    has_room: whether seats for more shards can be added.
+    size: the committed numbers of workers and replicas, which outlive a coordinator.
+    has_room: whether more shards can be added.
     is_ending: whether the coordinator has told the fleet to restart no more processes.
     """
 
@@ -143,6 +145,7 @@ class Cluster:
         self.processes: list[Process] = []
         self.servers: dict[str, tuple[Process, ShardServer]] = {}
         self.has_room = True
+        self.size = setup.workers, setup.replicas
         self.is_ending = False
         self.changes, self.changed = 0, WaitQueue()
         self.coordinator_instance = Instance(self, "coordinator", self._run_coordinator)
@@ -180,6 +183,7 @@ class Cluster:
             self.scheduler.kill(process)
         self.shard_instances, self.worker_instances, self.replica_instances = [], [], []
         self._is_running = self.is_ending = False
+        self.size = self.setup.workers, self.setup.replicas
 
     def in_coordinator(self, name: str, do: Callable[[], object]) -> Future:
         """Run a function in the coordinator's process. The future fails with JobBusyError if the process dies."""
@@ -211,6 +215,29 @@ class Cluster:
         for instance in added:
             instance.start()
         return added
+
+    def add_members(self, workers: int, replicas: int) -> list[Instance]:
+        """Start the workers and replicas that are missing from these numbers, and return them."""
+        added = []
+        for role, instances, count, main in (
+            ("worker", self.worker_instances, workers, self._run_worker),
+            ("replica", self.replica_instances, replicas, self._run_replica),
+        ):
+            for number in range(len(instances), count):
+                instances.append(Instance(self, f"{role}-{number}", partial(main, number)))
+                added.append(instances[-1])
+        for instance in added:
+            instance.start()
+        return added
+
+    def end_surplus(self) -> None:
+        """Kill the workers and replicas beyond the committed numbers."""
+        workers, replicas = self.size
+        surplus = self.worker_instances[workers:] + self.replica_instances[replicas:]
+        del self.worker_instances[workers:], self.replica_instances[replicas:]
+        for instance in surplus:
+            instance.is_retired = True
+            instance.kill()
 
     def new_coordinator(
         self, *, successor: bool, is_current: Callable[[], bool] | None = None, **plan_changes: Any
@@ -248,27 +275,15 @@ class Cluster:
                 scheduler.log(f"cannot start: {error}")
                 scheduler.sleep(LEASE_S / 2 if isinstance(error, StoreInUseError) else _RETRY_S)
                 continue
-            self._start_members()
+            if instance.running is own:
+                self._is_running = True
+                self.add_members(*self.size)
+                self.end_surplus()
             coordinator.start()
             if instance.running is own:
                 self.target = JobTarget(coordinator)
             instance.fill(coordinator, own.name)
             return
-
-    def _start_members(self) -> None:
-        if self._is_running:
-            return
-        self._is_running = True
-        self.worker_instances = [
-            Instance(self, f"worker-{number}", partial(self._run_worker, number))
-            for number in range(self.setup.workers)
-        ]
-        self.replica_instances = [
-            Instance(self, f"replica-{number}", partial(self._run_replica, number))
-            for number in range(self.setup.replicas)
-        ]
-        for instance in (*self.worker_instances, *self.replica_instances):
-            instance.start()
 
     def _run_shard(self, instance: Instance) -> None:
         process = self.scheduler.current.process
@@ -333,8 +348,7 @@ class Fleet:
         self._cluster = cluster
         self._process = cluster.scheduler.current.process
         self._seen = cluster.changes
-        self.workers = cluster.setup.workers
-        self.replicas = cluster.setup.replicas
+        self.workers, self.replicas = cluster.size
         self.stops_at_checkpoints = cluster.setup.is_local
 
     def instances(self, shard: int) -> list[Instance]:
@@ -363,12 +377,38 @@ class Fleet:
                 instance.is_retired = True
                 instance.kill()
 
+    @contextmanager
+    def scaling(self, workers, replicas, deadline_s, requested):
+        del deadline_s
+        cluster = self._cluster
+
+        def commit() -> None:
+            self.workers, self.replicas = workers, replicas
+            if self._is_current:
+                cluster.size = workers, replicas
+
+        def end_surplus() -> None:
+            cluster.scheduler.sleep(_DRAIN_S)
+            if self._is_current:
+                cluster.end_surplus()
+
+        added = cluster.add_members(workers, replicas) if self._is_current else []
+        cluster.changed.wait_for(lambda: all(instance.process for instance in added), _RETRY_S)
+        try:
+            requested.goes_on()
+            yield commit
+        except PsError:  # not `finally`, because a killed coordinator cleans nothing up
+            end_surplus()
+            raise
+        end_surplus()
+
     def let_go(self) -> None:
         if self._is_current:
             self._cluster.is_ending = True
 
     def worker_process(self, worker: int) -> str | None:
-        return self._cluster.worker_instances[worker].process
+        instances = self._cluster.worker_instances[: self.workers]
+        return instances[worker].process if worker < len(instances) else None
 
     def run_store_tasks(
         self, location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None

@@ -80,8 +80,11 @@ class Operator:
     def _request(self) -> None:
         """Request a random operation. Often a fault is aimed at it."""
         cluster = self._cluster
+        frequent = [self._rollback, self._reshard]
+        if not cluster.setup.is_local:
+            frequent.append(self._scale)
         operation = self._random.choice(
-            [self._snapshot, self._failover, self._pause, *[self._rollback, self._reshard] * 2]
+            [self._snapshot, self._failover, self._pause, *frequent * 2]
         )
         name, target = operation.__name__.strip("_"), cluster.target
         if cluster.coordinator is None or target is None:
@@ -128,6 +131,10 @@ class Operator:
     def _reshard(self, target: JobTarget) -> None:
         shards = len(target.status().shards)
         target.reshard(self._random.choice([n for n in (1, 2, 3) if n != shards]), dry_run=False)
+
+    def _scale(self, target: JobTarget) -> None:
+        replicas = self._random.choice([None, 1, 2]) if self._cluster.setup.replicas else None
+        target.scale(workers=self._random.choice([1, 1, 2, 3, 4]), replicas=replicas)
 
     def _failover(self, target: JobTarget) -> None:
         target.failover(self._random.randrange(2))

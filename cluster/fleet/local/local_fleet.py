@@ -7,9 +7,9 @@ import socket
 import threading
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
-from trilith.base.errors import ShardUnavailableError
+from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -165,6 +165,12 @@ class LocalFleet:
         for instance in (instance for instances in gone for instance in instances):
             self._servers.pop(instance.name, None)
             instance.port.close()
+
+    def scaling(self, *_: object, **__: object) -> NoReturn:
+        raise SpecError(
+            "only a job on a Ray cluster can be scaled; change train.workers or serve.replicas and "
+            "restart this job, or start it with --cluster"
+        )
 
     def let_go(self) -> None:
         """Do nothing, because a single-process job never restarts its components."""

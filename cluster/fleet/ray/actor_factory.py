@@ -141,7 +141,7 @@ class ServingReplica(ReplicaActor):
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
-        context, config = ray.get_runtime_context(), plan.serve.servers[number]
+        context, config = ray.get_runtime_context(), plan.serve.server(number)
         if config.parts == 1 and not config.is_multiprocess:
             config = shared_within(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
@@ -180,7 +180,7 @@ def _make_worker(
     return make_worker(
         plan,
         number,
-        workers=plan.cluster.workers,
+        workers=max(plan.cluster.workers, number + 1),  # scaling adds workers beyond the plan
         staleness=plan.cluster.staleness,
         connect=partial(_connect, access, clock),
         coordination=ActorCoordination(job.name, clock),

@@ -1,4 +1,4 @@
-"""Determine whether the cluster has capacity for more shards or a new run: now, later or never."""
+"""Determine whether the cluster has capacity for more processes or a new run: now, later or never."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ray.util.placement_group import placement_group_table
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
 from trilith.cluster.fleet.ray.names import belongs_to
-from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources
+from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources, summarized
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -41,15 +41,8 @@ class Machine:
 
 
 def fits(rooms: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
-    """Return whether identically sized placement groups fit into the machines' free resources."""
-    if not rooms:
-        return True
-    first = rooms[0]
-    each = [_times(machine, first.bundles[0]) for machine in free]
-    if first.apart == "required":
-        # A machine holds at most one process of each group.
-        each = [min(times, len(rooms)) for times in each]
-    return sum(each) >= len(rooms) * first.processes
+    """Return whether the placement groups fit into the machines' free resources."""
+    return not lacking(rooms, [], {str(number): machine for number, machine in enumerate(free)})
 
 
 def find(
@@ -156,34 +149,28 @@ def scales(status: Mapping[str, Any]) -> bool:
     return any(not kind.startswith(_BY_HAND) for kind in kinds)
 
 
-def awaited_for(
-    job: str, rooms: Sequence[PlacementRequest], beside: Sequence[tuple[str, ResourcesSection]]
-) -> str | None:
-    """Return "" if the placement groups fit the cluster now, None if they never will, or a reason to wait."""
-    return find(rooms, machines_for(job, beside), may_grow=may_grow())
-
-
-def capacity_text(
-    job: str, rooms: Sequence[PlacementRequest], beside: Sequence[tuple[str, ResourcesSection]]
+def check_capacity(
+    job: str,
+    what: str,
+    rooms: Sequence[PlacementRequest],
+    beside: Sequence[tuple[str, ResourcesSection]],
 ) -> str:
-    """Describe whether more shards fit now or must wait. Raises JobBusyError if they never will fit.
+    """Return "" if the groups for more `what` fit now, or a reason to wait. Raises JobBusyError otherwise.
 
     `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
-    wanted = wanted_text(rooms)
-    awaited = awaited_for(job, rooms, beside)
+    awaited = find(rooms, machines_for(job, beside), may_grow=may_grow())
     if awaited is None:
         raise JobBusyError(
-            f"the cluster has no capacity for more shards, so nothing was changed; needed: {wanted}; "
-            f"{free_text()}. Add machines, or restart the job with lower cluster.resources or fewer "
-            "standbys"
+            f"the cluster has no capacity for more {what}, so nothing was changed; needed: "
+            f"{wanted_text(rooms)}; {free_text()}. Add machines, remove workers or replicas first "
+            "(ps-admin scale), or restart the job with lower cluster.resources or fewer standbys"
         )
-    if awaited:
-        return f"there is no capacity yet for {wanted}; {free_text()}; {awaited}"
-    return f"there is capacity for {wanted}"
+    return awaited
 
 
 def wanted_text(rooms: Sequence[PlacementRequest]) -> str:
+    rooms = summarized(rooms)
     more = f"; {len(rooms) - _LISTED} more such" if len(rooms) > _LISTED else ""
     return "; ".join(map(str, rooms[:_LISTED])) + more
 

@@ -9,8 +9,8 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actors import end, find_actor, names_of
 from trilith.cluster.fleet.ray.calls import call
-from trilith.cluster.fleet.ray.names import events_name
-from trilith.cluster.fleet.ray.old_replicas import find_replicas
+from trilith.cluster.fleet.ray.names import events_name, member_name
+from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
 from trilith.cluster.fleet.ray.placement import groups_held, release, replica_groups, wait_released
 
 if TYPE_CHECKING:
@@ -59,6 +59,20 @@ def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> 
             "training has stopped; replace them with trilith serve --replace, or stop them with "
             "trilith stop"
         )
+
+
+def end_surplus(job: str, workers: int, replicas: int, clock: Clock) -> None:
+    """Drain the replicas and kill the workers beyond these numbers, and free their resources."""
+    retire([one for one in find_replicas(job) if one.number >= replicas])
+    prefix = member_name(job, "worker-")
+    # A worker and its group have the same name, and either may exist without the other.
+    of_workers = {name for name in groups_held(job) + names_of(job) if name.startswith(prefix)}
+    rooms = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
+    for name in rooms:
+        end(name)
+    rooms += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
+    release(job, rooms)
+    wait_released(rooms, clock)
 
 
 def _takes_events(job: str) -> bool:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_WITHOUT_SIZE = "a restarted coordinator forgets the numbers that ps-admin scale has set"
+
 
 def _part(module: str, name: str, without: str) -> Any:
     """Return a private Ray attribute. If it is missing, log the consequence `without` and return None."""
@@ -117,7 +119,7 @@ def preferring(node_id: str) -> dict[str, str]:
     name = "_soft_target_node_id"
     if name in inspect.signature(placement_group).parameters:
         return {name: node_id}
-    _report(f"placement_group({name})", "the coordinator may start on any machine")
+    _report(f"placement_group({name})", "the coordinator and replicas may start on any machine")
     return {}
 
 
@@ -146,6 +148,25 @@ def autoscaler_report() -> Mapping[str, Any] | None:
     value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", without)
     found = None if key is None or value_of is None else value_of(key)
     return None if found is None else dict(json.loads(found))
+
+
+def save_size(workers: int, replicas: int) -> None:
+    """Store a job's numbers of processes in Ray's head, for later processes of the calling actor."""
+    if put := _part("ray.experimental.internal_kv", "_internal_kv_put", _WITHOUT_SIZE):
+        put(_size_key(), json.dumps([workers, replicas]))
+
+
+def saved_size() -> list[int] | None:
+    """Return the numbers that this actor last passed to save_size(), or None."""
+    value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", _WITHOUT_SIZE)
+    found = None if value_of is None else value_of(_size_key())
+    return None if found is None else list(json.loads(found))
+
+
+def _size_key() -> str:
+    import ray
+
+    return f"trilith/size/{ray.get_runtime_context().get_actor_id()}"
 
 
 def address_here() -> str | None:

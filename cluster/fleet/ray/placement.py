@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import cycle, groupby
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -96,18 +97,36 @@ def job_placements(
     `plan.replicas` must be set. Replicas in `kept`, the result of replica_groups(), need no new group.
     """
     rooms = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
-    rooms.append(
-        PlacementRequest(
-            member_name(job, "workers"), "workers", plan.resources.worker, plan.workers, "preferred"
-        )
-    )
-    first = max((numbers.stop for numbers in (kept or {}).values()), default=0)
-    if (more := (plan.replicas or 0) - first) > 0:
-        name, what = replica_group_name(job, first), "more replicas" if first else "replicas"
-        rooms.append(
-            PlacementRequest(name, what, plan.resources.replica, more, plan.replicas_apart)
-        )
-    return rooms
+    return rooms + worker_placements(job, plan) + replica_placements(job, plan, kept or {})
+
+
+def worker_placements(job: str, plan: ClusterSection) -> list[PlacementRequest]:
+    """Return one placement group request per worker, because Ray cannot release a part of a group."""
+    names = (member_name(job, f"worker-{number}") for number in range(plan.workers))
+    needs = plan.resources.worker
+    return [PlacementRequest(name, "workers", needs, 1, "preferred") for name in names]
+
+
+def replica_placements(
+    job: str, plan: ClusterSection, kept: Mapping[str, range]
+) -> list[PlacementRequest]:
+    """Return one request per replica beyond `kept`, preferring the machines with the fewest replicas."""
+    first = max((numbers.stop for numbers in kept.values()), default=0)
+    names = [replica_group_name(job, number) for number in range(first, plan.replicas or 0)]
+    what, needs = "more replicas" if first else "replicas", plan.resources.replica
+    if names and plan.replicas_apart == "required":  # Ray guarantees this only within one group
+        return [PlacementRequest(names[0], what, needs, len(names), "required")]
+    nodes = sorted(_nodes_with(needs.bundle()), key=[*map(node_of, kept)].count)
+    preferred = cycle(nodes)
+    return [
+        PlacementRequest(name, what, needs, 1, "preferred", next(preferred, None)) for name in names
+    ]
+
+
+def summarized(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
+    """Merge the requests for the same kind of process, for messages."""
+    kinds = (list(same) for _, same in groupby(rooms, key=lambda room: room.what))
+    return [replace(same[0], processes=sum(one.processes for one in same)) for same in kinds]
 
 
 def replica_groups(job: str) -> dict[str, range]:
@@ -123,7 +142,8 @@ def replica_groups(job: str) -> dict[str, range]:
 def is_as_wanted(room: PlacementRequest) -> bool:
     """Return False if a placement group with this name exists but has different resources or strategy."""
     return all(
-        (group["bundles"][0], group["strategy"]) == (room.bundles[0], _STRATEGY[room.apart])
+        group["bundles"][0] == room.bundles[0]
+        and (group["strategy"] == _STRATEGY["required"]) == (room.apart == "required")
         for group in placement_group_table().values()
         if group["name"] == room.name and group["state"] != "REMOVED"
     )
@@ -151,10 +171,11 @@ def reserve(
     clock = clock or SystemClock()
     there = _names()
     groups: list[tuple[PlacementRequest, PlacementGroup]] = []
+    if rooms and rooms[0].preferred_node is not None:
+        _wait_for_preferred(rooms[0], clock)
     try:
         for room in rooms:
             if room.name not in there:
-                _wait_for_preferred(room, clock)
                 group = placement_group(
                     room.bundles, name=room.name, lifetime="detached", **_strategy_of(room)
                 )
@@ -168,14 +189,15 @@ def reserve(
 
 def _wait_for_preferred(room: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
-    if room.preferred_node is None:
-        return
     until_s, pause = clock.monotonic_s() + _RELEASE_S, threading.Event()
-    while clock.monotonic_s() < until_s:
-        free = free_by_node().get(room.preferred_node, {})
-        if all(free.get(name, 0.0) >= amount for name, amount in room.bundles[0].items()):
-            return
+    while clock.monotonic_s() < until_s and room.preferred_node not in _nodes_with(room.bundles[0]):
         pause.wait(_POLL_S)
+
+
+def _nodes_with(bundle: Mapping[str, float]) -> list[str]:
+    """Return the IDs of the machines on which these resources are free."""
+    nodes = free_by_node().items()
+    return [node for node, free in nodes if all(free.get(r, 0.0) >= n for r, n in bundle.items())]
 
 
 def _strategy_of(room: PlacementRequest) -> dict[str, Any]:
@@ -196,15 +218,16 @@ def _wait(
     waiting, reported = list(groups), False
     while waiting:
         waited_s = clock.monotonic_s() - began_s
+        missing = summarized([room for room, _ in waiting])
         if waited_s >= timeout_s:
-            wanted = [str(room) for room, _ in waiting]
+            wanted = [str(room) for room in missing]
             raise ClusterTooSmallError(timeout_s, wanted, free_resources(), num_cpus)
         if waited_s >= _NOTIFY_AFTER_S and not reported:
             reported = True
-            names = ", ".join(room.what for room, _ in waiting)
+            names = ", ".join(room.what for room in missing)
             notify(f"waiting up to {timeout_s:g} s for resources for {names}")
         if on_wait is not None:
-            on_wait([room for room, _ in waiting])
+            on_wait(missing)
         # Wait for the groups in order.
         if waiting[0][1].wait(min(_ROUND_S, timeout_s - waited_s)):
             waiting.pop(0)

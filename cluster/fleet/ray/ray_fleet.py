@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import re
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
-from trilith.base.errors import JobBusyError, PsError
+from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
 from trilith.cluster.fleet.ray.calls import call
-from trilith.cluster.fleet.ray.capacity import awaited_for, capacity_text, free_text, wanted_text
+from trilith.cluster.fleet.ray.capacity import check_capacity, free_text, wanted_text
+from trilith.cluster.fleet.ray.ending import end_surplus
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
+from trilith.cluster.fleet.ray.internals import save_size, saved_size
 from trilith.cluster.fleet.ray.names import (
     instance_name,
     member_name,
@@ -21,12 +24,15 @@ from trilith.cluster.fleet.ray.names import (
     replica_name,
     shard_group_name,
 )
+from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.placement import (
     groups_held,
     release,
     replica_groups,
+    replica_placements,
     reserve,
     shard_placement,
+    worker_placements,
 )
 from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.store_tasks import RayTasks
@@ -34,7 +40,7 @@ from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
 from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from ray.actor import ActorHandle
 
@@ -49,7 +55,7 @@ if TYPE_CHECKING:
 # A short deadline for the joiner's status, because the status page polls again soon.
 _JOINED_S = 1.0
 # How often a wait for processes checks for cancellation.
-_ROUND_S = 0.5
+_ROUND_S = 0.1
 
 
 class ActorFactory(Protocol):
@@ -108,6 +114,7 @@ class RayFleet:
     """Starts and supervises a job's processes as Ray actors. The placement groups must already be reserved.
 
     `plan.replicas` must be set. After resharding, the existing placement groups determine the shard count.
+    After scaling, saved_size() determines the numbers of workers and replicas.
     `notify` is called with a message when a process dies or comes back.
     """
 
@@ -125,21 +132,11 @@ class RayFleet:
         self._clock = clock
         self._notify = notify
         self._watch = ActorWatcher(clock, notify)
-        self._changing = threading.Lock()
+        self._changing, self._scaling = threading.Lock(), threading.Lock()
         self._instances: list[tuple[ActorInstance, ...]] = []
-        self._workers = [
-            self._member(
-                f"worker-{number}",
-                crew.worker,
-                number,
-                plan.resources.worker,
-                member_name(job, "workers"),
-                number,
-            )
-            for number in range(plan.workers)
-        ]
-        rooms = replica_groups(job)
-        self._replicas = [self._replica(number, rooms) for number in range(plan.replicas or 0)]
+        workers, replicas = saved_size() or (plan.workers, plan.replicas or 0)
+        self._workers = self._new_workers(range(workers))
+        self._replicas = self._new_replicas(range(replicas))
         self._events = self._events_member()
 
     def start_events(self) -> None:
@@ -196,6 +193,8 @@ class RayFleet:
     def take_over(self, timeout_s: float) -> None:
         """Find the actors of the previous coordinator. Those that do not respond in time count as down."""
         self._watch.miss(self.wait_up(timeout_s))
+        if saved_size():  # the previous coordinator may have died while scaling
+            threading.Thread(target=self._end_surplus, name="surplus", daemon=True).start()
 
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
@@ -208,32 +207,18 @@ class RayFleet:
 
     def capacity_for(self, shards: int) -> str | None:
         rooms = self._rooms_to(shards)
-        return capacity_text(self._job, rooms, self._held_beside()) if rooms else None
+        if rooms and (awaited := check_capacity(self._job, "shards", rooms, self._held_beside())):
+            return f"there is no capacity yet for {wanted_text(rooms)}; {free_text()}; {awaited}"
+        return f"there is capacity for {wanted_text(rooms)}" if rooms else None
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
-        until_s = self._clock.monotonic_s() + deadline_s
         with self._changing:
-            more, rooms = range(len(self._instances), shards), self._rooms_to(shards)
-            awaited = awaited_for(self._job, rooms, self._held_beside()) if rooms else None
-
-            def on_wait(missing: Sequence[PlacementRequest]) -> None:
-                now = f"{free_text()}; {awaited}" if awaited else free_text()
-                requested.waits_for(f"resources for {wanted_text(missing)}", now)
-
-            try:
-                reserve(rooms, deadline_s, _nobody, self._clock, on_wait=on_wait)
-            except ClusterTooSmallError as error:
-                raise JobBusyError(f"resharding to {shards} shards: {error}") from error
+            more = range(len(self._instances), shards)
+            self._reserve("shards", self._rooms_to(shards), deadline_s, requested)
             self._add_shards(shards)
         members = [instance.member for shard in more for instance in self._instances[shard]]
         try:
-            while missing := self._watch.wait_up(members, _ROUND_S):
-                if self._clock.monotonic_s() >= until_s or self._watch.is_closed:
-                    raise JobBusyError(  # the same error as other failed waits
-                        f"resharding to {shards} shards: {_reported(missing)} within {deadline_s:g} s; "
-                        "nothing was changed. Check the cluster and try again"
-                    )
-                requested.waits_for(f"{', '.join(one.name for one in missing)} to start")
+            self._wait_ready(members, deadline_s, requested)
         except PsError:
             self.retire(more.start)
             raise
@@ -244,13 +229,47 @@ class RayFleet:
             members = [instance.member for shard in gone for instance in self._instances[shard]]
             self._watch.remove(members)
             for member in members:
-                member.process = None
                 end(member.actor)
             del self._instances[shards:]
             release(self._job, [shard_group_name(self._job, shard) for shard in gone])
 
+    @contextmanager
+    def scaling(
+        self, workers: int, replicas: int, deadline_s: float, requested: WaitReporter
+    ) -> Iterator[Callable[[], None]]:
+        job, plan = self._job, replace(self._plan, workers=workers, replicas=replicas)
+        if self._factory.run and find_replicas(job, but_run=self._factory.run):
+            raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
+        splits_group = any(replicas in numbers[1:] for numbers in replica_groups(job).values())
+        if replicas != self.replicas and (splits_group or plan.replicas_apart == "required"):
+            raise SpecError(
+                "the replicas share one reservation, which Ray cannot resize; stop the job, and "
+                "start it with cluster.replicas_apart: preferred or with the new number of replicas"
+            )
+        with self._scaling:
+            save_size(self.workers, self.replicas)  # so that a successor cleans up after a crash
+            rooms = worker_placements(job, plan)[self.workers :]
+            rooms += replica_placements(job, plan, replica_groups(job))
+            self._reserve("processes", rooms, deadline_s, requested)
+        all_workers = self._workers + self._new_workers(range(self.workers, workers))
+        all_replicas = self._replicas + self._new_replicas(range(self.replicas, replicas))
+        added = all_workers[self.workers :] + all_replicas[self.replicas :]
+
+        def commit() -> None:
+            save_size(workers, replicas)
+            self._workers, self._replicas = all_workers[:workers], all_replicas[:replicas]
+
+        try:
+            self._watch.add(added)
+            self._wait_ready(added, deadline_s, requested)
+            yield commit
+        finally:
+            self._watch.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
+            self._end_surplus()
+
     def worker_process(self, worker: int) -> str | None:
-        return self._workers[worker].process if worker < len(self._workers) else None
+        workers = self._workers
+        return workers[worker].process if worker < len(workers) else None
 
     @property
     def workers(self) -> int:
@@ -278,6 +297,37 @@ class RayFleet:
 
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
+
+    def _reserve(
+        self, what: str, rooms: list[PlacementRequest], deadline_s: float, requested: WaitReporter
+    ) -> None:
+        awaited = check_capacity(self._job, what, rooms, self._held_beside()) if rooms else ""
+
+        def on_wait(missing: Sequence[PlacementRequest]) -> None:
+            now = f"{free_text()}; {awaited}" if awaited else free_text()
+            requested.waits_for(f"resources for {wanted_text(missing)}", now)
+
+        try:
+            reserve(rooms, deadline_s, lambda _: None, self._clock, on_wait=on_wait)
+        except ClusterTooSmallError as error:
+            raise JobBusyError(f"cannot add {what}: {error}") from error
+
+    def _wait_ready(
+        self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
+    ) -> None:
+        until_s = self._clock.monotonic_s() + deadline_s
+        while missing := [one for one in members if not _is_ready(one)]:
+            is_hopeless = self._watch.is_closed or any(one.is_broken for one in missing)
+            if is_hopeless or self._clock.monotonic_s() >= until_s:
+                raise JobBusyError(
+                    f"{_reported(missing)}; nothing was changed. Check the cluster and try again"
+                )
+            requested.waits_for(f"{', '.join(one.name for one in missing)} to start")
+            threading.Event().wait(_ROUND_S)
+
+    def _end_surplus(self) -> None:
+        with self._scaling:
+            end_surplus(self._job, self.workers, self.replicas, self._clock)
 
     def _rooms_to(self, shards: int) -> list[PlacementRequest]:
         there = set(groups_held(self._job))
@@ -333,6 +383,17 @@ class RayFleet:
             self._instances.append(instances)
             self._watch.add([instance.member for instance in instances])
 
+    def _new_workers(self, numbers: range) -> list[WatchedActor]:
+        job, make, needs = self._job, self._factory.worker, self._plan.resources.worker
+        return [
+            self._member(f"worker-{n}", make, n, needs, member_name(job, f"worker-{n}"), 0)
+            for n in numbers
+        ]
+
+    def _new_replicas(self, numbers: range) -> list[WatchedActor]:
+        rooms = replica_groups(self._job)
+        return [self._replica(number, rooms) for number in numbers]
+
     def _replica(self, number: int, rooms: Mapping[str, range]) -> WatchedActor:
         job, run = self._job, self._factory.run
         places = (
@@ -372,5 +433,8 @@ def _reported(missing: Sequence[WatchedActor]) -> str:
     )
 
 
-def _nobody(message: str) -> None:
-    del message
+def _is_ready(member: WatchedActor) -> bool:
+    """Return whether an actor is up and, if it is a replica, serves requests."""
+    if member.process is not None and member.name.startswith("replica-"):
+        return bool(member.greeting.status.ready and member.greeting.status.address)
+    return member.process is not None

@@ -22,6 +22,7 @@ from trilith.cluster.fleet.ray.placement import (
     is_as_wanted,
     job_placements,
     replica_groups,
+    replica_placements,
     resources_text,
 )
 
@@ -96,7 +97,7 @@ def check(
         "the cluster", "the check of the source and the store", task.remote(job, wanted), _TRY_S
     )
     _check_room(plan, events, replica_groups(plan.name) if old else {}, notify)
-    if old and not is_as_wanted(job_placements(plan.name, plan.cluster)[-1]):
+    if old and not is_as_wanted(replica_placements(plan.name, plan.cluster, {})[0]):
         notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"

@@ -156,6 +156,8 @@ class ActorWatcher:
         """Stop supervising these actors, without killing them."""
         with self._changed:
             self._members = [one for one in self._members if one not in members]
+            for member in members:
+                member.process = None  # its exit is then not reported
 
     def miss(self, members: Sequence[WatchedActor]) -> None:
         """Mark each of these actors that is not running as failed, rather than as still starting."""

@@ -195,3 +195,14 @@ def test_a_slot_is_found_by_its_number_or_by_a_feature(
     job.calls.clear()
     assert run("inspect", "fid", "user:42", "-t", server.address).exit_code == 0
     assert job.calls == [("inspect_fid", 65_535 << 48 | 42, None, "user")]
+
+
+def test_scale_sends_only_the_given_numbers_and_reports_idle_workers() -> None:
+    job = RecordingJob()
+    with AdminServer(job) as server:
+        scale = ("scale", "-t", server.address)
+        assert "at most 4 worker(s)" in run(*scale, "--workers", 8).stdout
+        found = json.loads(run(*scale, "--replicas", 3, "--json").stdout)
+        assert found == {"workers": 2, "replicas": 3, "partitions": 4}
+        assert run(*scale).exit_code == run(*scale, "--workers", 0).exit_code == 2
+    assert job.calls == [("scale", 8, None), ("scale", None, 3)]

@@ -21,6 +21,7 @@ from trilith.cluster.coordinator.reports import (
     PruneReport,
     ReshardReport,
     RollbackReport,
+    ScaleReport,
     ServedModel,
     Trainer,
 )
@@ -55,6 +56,7 @@ KEYS: dict[type, str] = {
     RollbackReport: "dry_run from_epoch to_epoch epoch generation positions skips rows_changed "
     "rows_removed seconds learned_again",
     ReshardReport: "dry_run shards_before shards_after epoch generation rows seconds",
+    ScaleReport: "workers replicas partitions",
     FailoverReport: "shard source generation epoch positions seconds",
     VerifyReport: "url files bytes checkpoints newest_restorable_epoch damaged unneeded foreign",
     VerifiedCheckpoint: "epoch generation restorable damaged_files",

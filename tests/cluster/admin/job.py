@@ -16,6 +16,7 @@ from trilith.cluster.coordinator.reports import (
     PruneReport,
     ReshardReport,
     RollbackReport,
+    ScaleReport,
     ServedModel,
     Trainer,
 )
@@ -163,7 +164,7 @@ POSITIONS = {"clicks/0": 3_000, "clicks/1": 2_900}
 
 @dataclass
 class RecordingJob:
-    """An AdminTarget. fails: raised by every call. gate: every call but status waits for it.
+    """A fake JobTarget. fails: raised by every call. gate: every call but status waits for it.
 
     waiting: set once a call waits.
     """
@@ -222,6 +223,10 @@ class RecordingJob:
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         self._called("reshard", shards, dry_run)
         return ReshardReport(dry_run, 2, shards, 1209, 4, 141, 1.5)
+
+    def scale(self, *, workers=None, replicas=None) -> ScaleReport:
+        self._called("scale", workers, replicas)
+        return ScaleReport(workers or 2, replicas or 1, 4)
 
     def failover(self, shard: int) -> FailoverReport:
         self._called("failover", shard)

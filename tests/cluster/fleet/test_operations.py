@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import threading
 import urllib.request
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -14,6 +17,8 @@ from tests.cluster.fleet.counting import USER_SLOT, write_job
 from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, in_this_process, on_a_cluster
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
+from trilith.cluster.admin.client import from_admin
+from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
@@ -227,6 +232,90 @@ def _reshard_and_back(job: RunningCounts, served_by: Callable[[], int]) -> None:
         manifest = job.check(job.target.create_snapshot(f"on-{after}"))
         assert len(manifest.shards) == after
         job.until("the replica has changed over", lambda after=after: served_by() == after)  # type: ignore[misc]
+
+
+@contextmanager
+def requests_in_flight(job: RunningCounts) -> Iterator[None]:
+    """Send requests to the discovered replicas meanwhile, and raise the first failure."""
+    has_ended = threading.Event()
+
+    def send() -> None:
+        with PredictClient(from_admin(job.target.target), timeout_s=TIMEOUT_S) as client:
+            while not has_ended.wait(0.02):
+                client.predict({"user_id": 1}, [{"item_id": 1}])
+
+    job.until("a replica is ready", from_admin(job.target.target))
+    with ThreadPoolExecutor(1) as pool:
+        sending = pool.submit(send)
+        try:
+            yield
+        finally:
+            has_ended.set()
+        sending.result()
+
+
+def reserved_and_running() -> list[tuple[int, int]]:
+    """Count the workers and replicas among the job's placement groups, and among its actors."""
+    from trilith.cluster.fleet.ray.actors import names_of
+    from trilith.cluster.fleet.ray.placement import groups_held
+
+    listings = (" ".join(names("counts")) for names in (groups_held, names_of))
+    return [(names.count("worker"), names.count("replica")) for names in listings]
+
+
+def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, request) -> None:
+    target = job.target
+    if request.node.callspec.params["shared_job"] == "local":
+        with pytest.raises(SpecError, match="only a job on a Ray cluster"):
+            target.scale(workers=3)
+        return
+    from trilith.cluster.fleet.ray.placement import node_of, replica_groups
+
+    with pytest.raises(JobBusyError, match=r"no capacity.*workers: 98 × 0.5 CPU each"):
+        target.scale(workers=100)
+
+    def scale(workers: int, replicas: int) -> None:
+        target.scale(workers=workers, replicas=replicas)
+        job.until("Ray agrees", lambda: reserved_and_running() == [(workers, replicas)] * 2)
+        job.until("all replicas serve", lambda: len(from_admin(target.target)()) == replicas)
+
+    with requests_in_flight(job):
+        scale(1, 1)
+        target.pause("training")  # leaves the CPU to the processes that start
+        scale(2, 2)
+        assert len(set(map(node_of, replica_groups("counts")))) == 2
+        target.resume("training")
+        scale(2, 1)
+        job.learn()
+    job.check(target.create_snapshot("scaled"))
+    assert len(target.status().replicas) == 1
+
+
+@pytest.mark.more
+def test_a_restarted_coordinator_keeps_the_size_and_undoes_unfinished_scaling(
+    shared_job: SharedJob, request
+) -> None:
+    if request.node.callspec.params["shared_job"] == "local":
+        pytest.skip("only Ray restarts a coordinator")
+    job = shared_job.get()
+    request.addfinalizer(shared_job.discard)
+    target, pid = job.target, job.target.status().pid
+
+    def has_restarted() -> bool:
+        with suppress(AdminError):
+            return target.status().pid != pid
+        return False
+
+    with requests_in_flight(job), ThreadPoolExecutor(1) as pool:
+        target.scale(workers=1)
+        pool.submit(target.scale, workers=2, replicas=2)
+        job.until("resources are reserved", lambda: reserved_and_running()[0] == (2, 2))
+        os.kill(pid, signal.SIGKILL)
+        job.until("the coordinator has restarted", has_restarted)
+        job.until("the surplus is gone", lambda: reserved_and_running() == [(1, 1)] * 2)
+        assert target.scale(replicas=1).workers == 1
+        job.learn()
+    job.check(target.create_snapshot("restarted"))
 
 
 def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_path: Path) -> None:

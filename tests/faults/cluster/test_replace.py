@@ -241,7 +241,7 @@ def test_what_cannot_take_over_is_rejected_before_anything_is_stopped(serve, wri
     write(model={"kind": "fm", "dim": 4})
     rejected(2, "--reset", "--replace")
     write(cluster={"replicas": 4, "resources": NEEDS})
-    rejected(1, "there are no resources for more replicas: 2 × 2.1 CPU", "--replace")
+    rejected(1, "there are no resources for more replicas: 1 × 2.1 CPU", "--replace")
     write(serve={"listen": ports["grpc"], "processes": 2})
     rejected(1, "either run sets serve.processes", "--replace")
     write()

@@ -1,0 +1,56 @@
+"""Change a running job's numbers of workers and replicas (ADR 0126)."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import SpecError
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
+from trilith.cluster.coordinator.reports import ScaleReport
+from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
+
+if TYPE_CHECKING:
+    from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.operation_tracker import RunningOperation
+
+# Machines may have to start, and another operation may have to end.
+_WAIT_S = 600.0
+
+
+def scale(
+    coordinator: Coordinator, workers: int | None, copies: int | None, requested: RunningOperation
+) -> ScaleReport:
+    """Run `workers` workers, and `copies` replicas of each part of the model. None keeps a number.
+
+    New processes start before the commit, and surplus ones stop after it, so an error changes nothing.
+    Raises SpecError, JobBusyError, StoreError, OperationCancelledError.
+    """
+    job, fleet, parts = coordinator.job, coordinator.job.fleet, coordinator.plan.serve.parts
+    _check_count("workers", workers, MAX_WORKERS)
+    _check_count("replicas", copies, MAX_REPLICAS)
+    workers, replicas = workers or fleet.workers, copies * parts if copies else fleet.replicas
+    if replicas and not fleet.replicas:
+        raise SpecError("this job does not serve; to add replicas, start it with trilith serve")
+    if replicas > fleet.replicas and not job.publishing.is_on:
+        raise SpecError("cannot add replicas while publishing is paused; resume publishing first")
+    # Paused workers have no batch in flight, and have reported all their metrics.
+    pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, requested)
+    deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)
+    with (
+        fleet.scaling(workers, replicas, deadline_s, requested) as commit,
+        coordinator.operations.alone(requested, None, timeout_s=_WAIT_S),
+        pause if workers < fleet.workers else nullcontext(),
+    ):
+        job.store.check()  # partitions cannot be reassigned without the store
+        requested.changes()
+        commit()
+        job.members.resize(workers, replicas)
+        job.lifecycle.woken.set()
+    return ScaleReport(workers, replicas // parts, len(job.ownership.owned()))
+
+
+def _check_count(name: str, count: int | None, most: int) -> None:
+    if count is not None and not 1 <= count <= most:
+        raise SpecError(f"the number of {name} must be from 1 to {most:,}, not {count}")
