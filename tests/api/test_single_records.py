@@ -68,6 +68,7 @@ def test_a_python_value_has_the_time_of_its_column(value, unit):
         {"label": "price", "loss": "squared", "time": None},
         {"loss": "fake_negative_weighted"},
         {"features": [*IDS, "price"], "pairs": "auto"},
+        {"features": {"user": {"ttl": "5m"}, "item": {}}, "pairs": "auto"},
     ],
     ids=str,
 )
@@ -97,6 +98,19 @@ def test_single_records_mix_with_tables(name):
         model.learn_one(record)
     before = model.metrics["examples"]
     assert model.partial_fit(clicks(40, seed=21)).metrics["examples"] >= before + 40 >= 2_080
+
+
+def test_a_caller_can_reuse_one_dict_for_all_records():
+    reusing, other, reused = model_of(pairs="auto"), model_of(pairs="auto"), {}
+    for record in clicks(50).select([*IDS, "click"]).to_pylist():
+        label = record.pop("click")
+        reusing.predict_one(reused or record)
+        reused |= record
+        reusing.learn_one(reused, label)
+        other.learn_one(record, label)
+        assert reused == record
+    assert reusing.digest() == other.digest()
+    assert reusing.metrics["log_loss"] == other.metrics["log_loss"]
 
 
 def test_predicting_changes_nothing():

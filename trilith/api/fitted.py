@@ -93,6 +93,10 @@ class Fitted:
         return self._single
 
     @cached_property
+    def heads(self) -> tuple[str, ...]:
+        return self.engine.plan.examples.label.loss.heads
+
+    @cached_property
     def recommender(self) -> InlineRecommender:
         return InlineRecommender(self.engine)
 

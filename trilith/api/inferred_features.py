@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
 
+_ID_TYPES = frozenset({str, int})  # faster to rule out than to test for _FLOATS
 _FLOATS = (float, np.floating)
 # The keys that do not rely on the kinds of the features that they name.
 _ANY_KIND = ("features", "train", "source", "pairs")
@@ -113,8 +114,12 @@ class Guesses:
     def contradicted(self, record: Keys) -> set[str]:
         """Return the columns that are new, or that have a fraction but were taken for IDs."""
         self.names = self.names or {*record, *self._used}
-        found = {n for n in self.ids if isinstance(x := record.get(n), _FLOATS) and x % 1 > 0}
-        return found | (record.keys() - self.names) if self._takes_all else found
+        found = record.keys() - self.names if self._takes_all else set()
+        for name in self.ids:
+            value = record.get(name)
+            if type(value) not in _ID_TYPES and isinstance(value, _FLOATS) and value % 1 > 0:
+                found.add(name)
+        return found
 
     def report(self, names: set[str]) -> None:
         """Warn about contradicted columns, once for each feature and once for all new columns."""

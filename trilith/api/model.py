@@ -193,8 +193,7 @@ class Model:
         with self._lock:  # @_locked would add a measurable call
             fitted = self._fitted or self._new_for([_record(x)])
             found = fitted.single.predict(_record(x))
-        heads = fitted.engine.plan.examples.label.loss.heads
-        return dict(zip(heads, found, strict=True)) if heads else found[0]
+        return dict(zip(fitted.heads, found, strict=True)) if fitted.heads else found[0]
 
     @_locked
     def choose(
@@ -308,8 +307,10 @@ class Model:
         self._check_label(y)
         with self._lock:
             fitted, record = self._fitted or self._new_for([_record(x)]), _record(x)
-            if y is not None:
-                record.update(y if isinstance(y, dict) else {fitted.label: y})
+            if isinstance(y, dict):
+                record.update(y)
+            elif y is not None:
+                record[fitted.label] = y
             self._fitted = fitted.learn_one(record)
 
     @property
@@ -558,6 +559,12 @@ def _as_given(definition: Keys) -> Keys:
 
 
 def _record(x: Any) -> dict[str, Any]:
+    if type(x) is dict:  # most records need no conversion
+        for name, value in x.items():
+            if type(name) is not str or (type(value) is not str and type(value) is not int):
+                break
+        else:
+            return x.copy()
     if not hasattr(x, "items"):
         raise RecordsError(
             f"a record must be a mapping such as {{'user': 7}}; found {type(x).__name__}"

@@ -25,11 +25,12 @@ if TYPE_CHECKING:
     from trilith.ps.example_push import ShardSteps
     from trilith.ps.shard import Shard
 
-_ONE = np.float32(1)
-
 
 class PlainPairs:
-    """Corrects and counts the record that the caller writes to `fids` and `numbers`, until `steps` finishes."""
+    """Corrects and counts the record that the caller writes to `fids` and `numbers`, until `steps` finishes.
+
+    Values are read and written through memoryviews, which are several times faster to index than arrays.
+    """
 
     def __init__(
         self, features: FeatureSpec, shard: Shard, steps: ShardSteps, fids: U64, numbers: F32
@@ -37,14 +38,15 @@ class PlainPairs:
         counts = features.pairs
         assert counts is not None  # noqa: S101  # the caller checks it
         self._steps, self._rows = steps, (table := shard.table(counts.table).rows)
-        self._fids, self._numbers, self._inputs = fids, numbers, counts.within(numbers)
-        self._members = np.array(
-            [*map(features.layout.field_names.index, counts.key_rules.ids)], int
-        )
-        self._codes, arguments = counts.key_arguments(numbers)
-        keys = arguments[-1][0]
-        rows, self._amounts = np.ones((2, len(keys), counts.width), np.float32)
-        self._labels, places = self._amounts[:, -1], np.arange(len(keys))[None]
+        self._fids, self._numbers, inputs = fids.data, numbers, counts.within(numbers)[0]
+        self._inputs, self._unread = inputs.data, np.full_like(inputs, math.nan).data
+        self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
+        codes, arguments = counts.key_arguments(numbers)
+        self._codes, keys = codes[0].data, arguments[-1][0]
+        rows, places = np.ones((len(keys), counts.width), np.float32), np.arange(len(keys))[None]
+        negative, positive = np.ones((2, *rows.shape), np.float32)
+        negative[:, -1] = 0
+        self._negative, self._positive, self._keys = negative.ravel(), positive.ravel(), keys
         buffers = [one.copy() for one in scratch()]
         self._reads = [
             _bound(write_keys, *arguments),
@@ -54,22 +56,17 @@ class PlainPairs:
             ),
         ]
         self._columns, self._logit = np.arange(numbers.shape[1]), np.zeros(1, np.float32)
+        self._float32: Any = self._logit.data
         weights = steps.dense_weights(STACKING)
         self._stack = _bound(add_terms_to_few, numbers, self._columns, weights, self._logit)
-        fixed = (
-            table.arrays,
-            table.layout,
-            table.policies,
-            table.epoch,
-            keys,
-            self._amounts.ravel(),
-            counts.max_rows,
-        )
-        self._count = partial(compiled_for(add_counts, (*fixed, 0, table.removed)), *fixed)
+        fixed = table.arrays, table.layout, table.policies, table.epoch, keys
+        add = compiled_for(add_counts, (*fixed, self._positive, counts.max_rows, 0, table.removed))
+        self._count, self._max_rows = partial(add, *fixed), counts.max_rows
+        self._event_ts_us, self._now_s = -math.inf, 0
         # The regression changes only every few hundred examples, so they are sent to it together.
         self._pending: list[tuple[bytes, float, float]] = []
         # The latest record that was read, and its results.
-        self._given, self._record, self._now_s = numbers[0, : counts.first], b"", -1
+        self._given, self._record = numbers[0, : counts.first].data, b""
         self._prediction: float | None = None
         self._core_logit = self._corrected = 0.0
         self.flush()
@@ -79,31 +76,38 @@ class PlainPairs:
         record = self._fids.tobytes() + self._given.tobytes()
         if record != self._record:
             self._record, self._prediction = record, None
-            self._codes[0] = self._fids[self._members]
-            self._inputs.fill(math.nan)
+            for code, field in self._members:
+                self._codes[code] = self._fids[field]
+            self._inputs[:] = self._unread
             for call in self._reads:
                 call()
 
     def corrected(self, prediction: float) -> float:
         """Return the core's prediction with the regression's correction."""
         if prediction != self._prediction:
-            bounded = min(max(prediction, 1e-12), 1 - 1e-9)  # as in model.platt.log_odds()
-            self._logit[0] = self._core_logit = math.log(bounded / (1 - bounded))
+            bounded, float32 = prediction, self._float32
+            if not 1e-12 < bounded < 1 - 1e-9:  # as in model.platt.log_odds()
+                bounded = min(max(bounded, 1e-12), 1 - 1e-9)
+            float32[0] = self._core_logit = math.log(bounded / (1 - bounded))
             self._stack()
-            logit = self._logit[0]
-            decay = np.exp(-abs(logit))  # in float32, as in model.loss.sigmoid()
-            self._prediction = prediction
-            self._corrected = float((_ONE if logit >= 0 else decay) / (_ONE + decay))
+            # Round each step to float32, to get exactly the result of model.loss.sigmoid().
+            float32[0] = -abs(logit := float32[0])
+            np.exp(self._logit, self._logit)
+            float32[0] = 1 + (decay := float32[0])
+            float32[0] = (1 if logit >= 0 else decay) / float32[0]
+            self._prediction, self._corrected = prediction, float32[0]
         return self._corrected
 
-    def learn(self, prediction: float, label: float) -> float:
+    def learn(self, prediction: float, label: float, event_ts_us: int) -> float:
         """Train on the record after the core has, and return the corrected prediction from before that."""
         found, self._record = self.corrected(prediction), b""
-        if (now_s := self._steps.now_s) != self._now_s:
-            self._rows.advance_clock(now_s)
-            self._now_s = now_s
-        self._labels.fill(label)
-        self._count(now_s, self._removed)
+        if event_ts_us > self._event_ts_us:
+            self._event_ts_us = event_ts_us
+            if (now_s := self._steps.now_s) != self._now_s:
+                self._rows.advance_clock(now_s)
+                self._now_s = now_s
+        amounts = self._positive if label else self._negative
+        self._count(amounts, self._max_rows, self._now_s, self._removed)
         self._pending.append((self._numbers.tobytes(), self._core_logit, label))
         if len(self._pending) == self._until_step:
             self.flush()
@@ -118,7 +122,7 @@ class PlainPairs:
             logits, labels = np.array(others, np.float32)
             self._steps.apply({STACKING: examples_of(values, self._columns, logits, labels, None)})
         self._until_step = examples_until_step(self._steps.dense_state(STACKING))
-        self._removed = self._rows.room_for_removals(3 * len(self._amounts) * self._until_step)
+        self._removed = self._rows.room_for_removals(3 * len(self._keys) * self._until_step)
 
 
 def _bound(kernel: Any, *arguments: object) -> Callable[[], object]:

@@ -51,8 +51,13 @@ class PlainRecords:
 
     def __init__(self, engine: InlineEngine, learner: ExampleLearner, label: LabelSpec) -> None:
         self._features = features = engine.plan.examples.features
-        self._ids = [(one.columns[0], one.slot << IDENTITY_BITS) for one in features.with_fids]
-        self._numbers = [one.columns[0] for one in features.dense if one.columns]
+        self._ids = [
+            (at, one.columns[0], one.slot << IDENTITY_BITS)
+            for at, one in enumerate(features.with_fids)
+        ]
+        # The values whose feature IDs are in the example. Training usually follows a prediction of the same record.
+        self._values = [object()] * len(self._ids)
+        self._numbers = [*enumerate(one.columns[0] for one in features.dense if one.columns)]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
         # Views of the dense variables, which are valid until finish().
@@ -69,6 +74,7 @@ class PlainRecords:
         flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
         self._example = learner.examples_of(self._batch, flat, inputs=inputs.copy(), logits=offsets)
+        self._label_cell = self._example.labels.data
         self._steps: ShardSteps | None = None
         self._pairs: PlainPairs | None = None
 
@@ -128,7 +134,7 @@ class PlainRecords:
             return None
         if not (0 <= label <= LARGEST_LABEL if self._loss.of_numbers else label in (0, 1)):
             return None
-        self._example.labels[0] = label
+        self._label_cell[0] = label
         steps = self._steps or self._begin()
         updates: dict[str, F32] = {}
         if self._numbers:
@@ -137,7 +143,7 @@ class PlainRecords:
             found = steps.learn(event_ts_us, updates)
         else:
             self._pairs.read()
-            found = self._pairs.learn(steps.learn(event_ts_us, updates), label)
+            found = self._pairs.learn(steps.learn(event_ts_us, updates), label, event_ts_us)
         return found, self._floored(found, label, 1.0) if self._model.floors else found
 
     def _floored(self, prediction: float, label: float, weight: float) -> float:
@@ -164,13 +170,14 @@ class PlainRecords:
 
     def _read(self, record: Mapping[str, Any]) -> bool:
         """Write a record's feature IDs and numbers into the example. Return False if a value is unusual."""
-        for at, (column, prefix) in enumerate(self._ids):
-            value = record.get(column)
+        for at, column, prefix in self._ids:
+            if (value := record.get(column)) is self._values[at]:
+                continue
             identity = _identity_of_text(value) if type(value) is str else identity_of(value)
             if identity is None:
                 return False
-            self._fid_cells[at] = prefix | identity
-        for at, column in enumerate(self._numbers):
+            self._fid_cells[at], self._values[at] = prefix | identity, value
+        for at, column in self._numbers:
             number = math.nan if (value := record.get(column)) is None else value
             if type(number) not in _NUMBERS or abs(number) > LARGEST_INPUT:
                 return False

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 # The stream partition of all single records.
 _PARTITION = "records"
 _SCORED_TOGETHER = 4_096
+# An unscored record has these entries: itself, its time, and its predictions before and after the floor.
+_ENTRIES = 4
 
 
 class SingleRecords:
@@ -56,7 +58,8 @@ class SingleRecords:
         self._offset = engine.client.positions().get(_PARTITION, 0)
         self._plain = PlainRecords.of(engine, self._learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
-        self._unscored: list[tuple[Record, int, tuple[float, float]]] = []
+        # The list is flat, because thousands of tuples would trigger full garbage collections.
+        self._unscored: list[Any] = []
 
     def predict(self, record: Record) -> list[float]:
         """Return a record's prediction for each label. Raises RecordsError if it is invalid."""
@@ -86,11 +89,11 @@ class SingleRecords:
         try:
             prediction = None if self._plain is None else self._plain.learn(record, event_ts_us)
             if prediction is not None:
-                self._unscored.append((record, event_ts_us, prediction))
+                self._unscored += record, event_ts_us, prediction[0], prediction[1]
         except KeyboardInterrupt as error:  # deferring Ctrl-C would cost as much as the step
             error.add_note("The model may have trained on this record without counting it.")
             raise
-        if prediction is None or len(self._unscored) >= _SCORED_TOGETHER:
+        if prediction is None or len(self._unscored) >= _ENTRIES * _SCORED_TOGETHER:
             self.flush()
         if prediction is None:
             ready = self._ready(record, event_ts_us)
@@ -107,12 +110,12 @@ class SingleRecords:
             return
         with deferred_interrupts():
             unscored, self._unscored = self._unscored, []
-            self._offset += len(unscored)
-            self._plain.finish(Span(_PARTITION, self._offset - len(unscored), self._offset))
-            if unscored:
-                records, times, predictions = zip(*unscored, strict=True)
+            records, times, *predictions = (unscored[at::_ENTRIES] for at in range(_ENTRIES))
+            self._offset += len(records)
+            self._plain.finish(Span(_PARTITION, self._offset - len(records), self._offset))
+            if records:
                 prepared = self._prepared(self._micro_batch(records, times, back=len(records)))
-                unshrunk, final = np.array([*zip(*predictions, strict=True)], np.float32)
+                unshrunk, final = np.array(predictions, np.float32)
                 self._engine.ledger.account(prepared, BatchResult(final, unshrunk=unshrunk))
                 self._engine.forget_changes()
 
@@ -181,7 +184,8 @@ def value_of(record: Record, column: str) -> Any:
 
 def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBatch:
     """Return these fields of the records as columns. Raises RecordsError for a value of an unsupported type."""
-    columns = {
-        name: values_column(name, [value_of(one, name) for one in records]) for name in names
-    }
+    columns = {}
+    for name in names:
+        values = [value_of(one, name) if "." in name else one.get(name) for one in records]
+        columns[name] = values_column(name, values)
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})
