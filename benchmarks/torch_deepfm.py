@@ -31,7 +31,10 @@ def is_installed() -> bool:
 
 
 class TorchDeepFm:
-    """One model. dim, hidden: as in DeepFm. bags: whether its rows are an EmbeddingBag, with a bag for each id."""
+    """A model and its optimizers.
+
+    dim, hidden: As in DeepFm. bags: Use an EmbeddingBag with one bag per ID. rows: The size of the table.
+    """
 
     def __init__(
         self,
@@ -42,6 +45,7 @@ class TorchDeepFm:
         threads: int = 1,
         *,
         bags: bool = False,
+        rows: int = ROWS,
     ) -> None:
         self._torch: Any = importlib.import_module("torch")
         torch, nn = self._torch, self._torch.nn
@@ -50,7 +54,7 @@ class TorchDeepFm:
         torch.sparse.check_sparse_tensor_invariants.disable()
         self._categories, self._numbers = list(categories), list(numbers)
         self._rows = (partial(nn.EmbeddingBag, mode="sum") if bags else nn.Embedding)(
-            ROWS, 1 + dim, sparse=True
+            rows, 1 + dim, sparse=True
         )
         nn.init.normal_(self._rows.weight, 0.0, 0.01)
         with torch.no_grad():
@@ -76,18 +80,32 @@ class TorchDeepFm:
         with pa.memory_map(str(arrow)) as file:
             table = pa.ipc.open_file(file).read_all()
             for at in range(0, records, batch_size):
-                total += self._learn(table.slice(at, min(batch_size, records - at)))
+                batch = table.slice(at, min(batch_size, records - at))
+                total += self.learn(batch, "click", batch_size)
         return time.perf_counter() - begin, total / records
 
-    def _learn(self, records: pa.Table) -> float:
-        torch = self._torch
+    def share_memory(self) -> None:
+        """Share the weights and AdaGrad's sums with the processes that are forked afterwards."""
+        for part in (self._rows, self._linear, self._mlp, self._optimizers[0]):
+            part.share_memory()
+
+    def learn(self, records: pa.Table, label: str, batch_size: int) -> float:
+        """Train on the records in batches, and return the sum of their progressive log losses."""
         ids = np.stack([records.column(name).to_numpy() for name in self._categories], axis=1)
-        spread = (ids * _SPREAD + np.arange(ids.shape[1]) * (_SPREAD >> 3)) % ROWS
-        numbers = np.stack([records.column(name).to_numpy() for name in self._numbers], axis=1)
-        x = torch.from_numpy(np.log1p(numbers).astype(np.float32))
-        labels = torch.from_numpy(records.column("click").to_numpy().astype(np.float32))
-        logits = self._forward(torch.from_numpy(spread), x)
-        # Summed, as rows get it here; to Adam the scale of a gradient is all one.
+        spread = ids.astype(np.int64, copy=False) * _SPREAD + np.arange(ids.shape[1]) * (
+            _SPREAD >> 3
+        )
+        numbers = np.empty((len(ids), len(self._numbers)), np.float32)
+        for at, name in enumerate(self._numbers):
+            numbers[:, at] = records.column(name).to_numpy()
+        labels = records.column(label).to_numpy().astype(np.float32)
+        arrays = spread % self._rows.num_embeddings, np.log1p(numbers), labels
+        batches = (self._torch.from_numpy(one).split(batch_size) for one in arrays)
+        return sum(map(self._step, *batches))
+
+    def _step(self, ids: Any, x: Any, labels: Any) -> float:
+        torch, logits = self._torch, self._forward(ids, x)
+        # The loss is summed, as for Trilith's embeddings. Adam does not depend on the scale of a gradient.
         loss = torch.nn.functional.binary_cross_entropy_with_logits(logits, labels, reduction="sum")
         for optimizer in self._optimizers:
             optimizer.zero_grad()

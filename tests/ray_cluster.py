@@ -37,11 +37,11 @@ NUM_CPUS = 4
 _ATTEMPTS = 8
 
 
-def add_machine(cluster: Cluster, **options: object) -> None:
+def add_machine(cluster: Cluster, num_cpus: int = NUM_CPUS, **options: object) -> None:
     """Have another one; returns once it is part of the cluster."""
     for attempt in range(_ATTEMPTS):
         try:
-            cluster.add_node(num_cpus=NUM_CPUS, **options)
+            cluster.add_node(num_cpus=num_cpus, **options)
         except Exception:  # Ray has no type for it
             if attempt == _ATTEMPTS - 1:
                 raise
@@ -49,10 +49,10 @@ def add_machine(cluster: Cluster, **options: object) -> None:
             return
 
 
-def add_head(cluster: Cluster) -> None:
+def add_head(cluster: Cluster, num_cpus: int = NUM_CPUS) -> None:
     """Have the first machine, without what Ray runs there for people and for clusters that grow."""
     options = {"include_dashboard": False, "include_log_monitor": False, "no_monitor": True}
-    add_machine(cluster, node_name="one", node_ip_address="127.0.0.1", **options)
+    add_machine(cluster, num_cpus, node_name="one", node_ip_address="127.0.0.1", **options)
 
 
 def end_jobs(cluster: Cluster) -> None:

@@ -1,0 +1,259 @@
+"""Measure training speed, CPU time, memory and log loss by workers and shards, in one process and on Ray.
+
+    python -m benchmarks.scaling                                 all default rows, on a synthetic log
+    python -m benchmarks.scaling core-1x1 local-2x1 torch-1024   only these rows
+    python -m benchmarks.scaling ray-8x2-statistics --log FOLDER
+
+A row is one command that trains on the whole log:
+
+    local-WxS   `trilith train` with W workers and S shards in one process
+    core-WxS    the same, confined to one core
+    ray-WxS     the same on a one-node Ray cluster on this machine, with the store that a cluster needs
+    torch-B     PyTorch's DeepFM of the default shape in two processes, with batches of B (benchmarks.hogwild)
+
+The suffix -statistics adds `statistics: auto`. Jobs use default settings, without the admin service and the status page.
+
+examples_per_s, cpu_us: the speed, and the CPU microseconds per example, during the training time that the command reports.
+On Ray, that time begins when the shards are ready, so it can include the end of the workers' startup.
+startup_cpu_s: the CPU seconds before and after that time. total_cpu_us and total_s include startup and shutdown.
+peak_mb: the highest sampled memory. log_loss: the progressive log loss.
+CPU time and memory cover all processes, including Ray's. Starting the cluster itself is not counted.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+import tempfile
+import time
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from benchmarks.harness import check_installed, notify
+from benchmarks.hogwild import LABEL, TIME, id_columns, partitions_of
+from benchmarks.usage import Usage
+from tests.home import use_temporary_home
+from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from benchmarks.harness import Figures
+
+_JOBS = (
+    "core-1x1",
+    "local-1x1",
+    "local-1x2",
+    "local-2x1",
+    "local-8x2",
+    "ray-1x1",
+    "ray-2x1",
+    "ray-8x2",
+)
+ROWS = ("torch-1024", *(job + suffix for job in _JOBS for suffix in ("", "-statistics")))
+QUICK_ROWS = ("torch-1024", "core-1x1", "local-2x2-statistics", "ray-2x1")
+EXAMPLES, QUICK_EXAMPLES, _WARM_UP_EXAMPLES = 2_000_000, 20_000, 5_000
+_TIMEOUT_S = 3_600.0
+# The columns of the report, with their decimal places.
+_COLUMNS = {
+    "examples_per_s": 0,
+    "cpu_us": 1,
+    "total_cpu_us": 1,
+    "startup_cpu_s": 1,
+    "total_s": 1,
+    "peak_mb": 0,
+    "log_loss": 5,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One command to measure. `batch_size` applies only to PyTorch, and the other settings only to Trilith."""
+
+    name: str
+    runner: str
+    workers: int = 1
+    shards: int = 1
+    statistics: bool = False
+    batch_size: int | None = None
+
+
+def parse_row(name: str) -> Row:
+    """Return the row with this name. Raises ArgumentTypeError."""
+    if found := re.fullmatch(r"torch-([1-9]\d*)", name):
+        return Row(name, "torch", batch_size=int(found[1]))
+    if found := re.fullmatch(r"(local|core|ray)-([1-9]\d*)x([1-9]\d*)(-statistics)?", name):
+        return Row(name, found[1], int(found[2]), int(found[3]), bool(found[4]))
+    raise argparse.ArgumentTypeError(f"unknown row {name}; examples are {', '.join(QUICK_ROWS)}")
+
+
+def write_log(folder: Path, examples: int) -> Path:
+    """Write a log with 8 partitions, 10 ID columns and 10,000 events per second, and return its folder."""
+    spec = WideStreamSpec(
+        records=examples,
+        partitions=8,
+        records_per_s=10_000.0,
+        n_categorical=10,
+        n_numeric=0,
+        max_cardinality=500_000,
+    )
+    source = WideSyntheticClicks(spec)
+    for name in source.partitions()[:examples]:
+        log = pa.Table.from_batches([chunk.columns for chunk in source.read(name, 0)])
+        columns: dict[str, Any] = {one: log[one] for one in log.column_names if one.startswith("C")}
+        columns |= {TIME: log["event_ts_us"].to_numpy() / 1e6, LABEL: log["click"]}
+        pq.write_table(pa.table(columns), folder / f"{name}.parquet")
+    return folder
+
+
+@contextmanager
+def ray_cluster(rows: Sequence[Row]) -> Iterator[str]:
+    """Start one Ray node with enough logical CPUs for each of the rows, and yield its address."""
+    from tests.ray_cluster import add_head  # isort: skip  # configures Ray, so it comes first
+    from ray.cluster_utils import Cluster
+
+    # Ray would start an idle process for each logical CPU, which would distort memory and startup time.
+    os.environ |= {"RAY_enable_worker_prestart": "0", "RAY_prestart_worker_first_driver": "0"}
+    cluster = Cluster()
+    try:
+        add_head(cluster, num_cpus=1 + max(row.workers + row.shards for row in rows))
+        yield cluster.address
+    finally:
+        cluster.shutdown()
+
+
+def command_of(row: Row, log: Path, model: str, result: Path) -> list[str]:
+    """Return the command of a row. Its job file and store are in the folder of `result`."""
+    if row.runner == "torch":
+        return [
+            sys.executable,
+            "-m",
+            "benchmarks.hogwild",
+            *map(str, (log, row.batch_size, result)),
+        ]
+    job: dict[str, Any] = {
+        "job": "scaling",
+        "source": {"format": "parquet", "path": str(log / "*.parquet")},
+        "event_time": {"column": TIME, "unit": "s"},
+        "label": {"column": LABEL},
+        "features": [{"name": name, "kind": "categorical"} for name in id_columns(log)],
+        "model": {"kind": model},
+        "admin": "off",
+        "status_page": "off",
+    }
+    size = {"workers": row.workers, "shards": row.shards}
+    if row.runner == "ray":
+        job |= {"cluster": size, "store": {"url": str(result.with_name("store"))}}
+    else:
+        job["train"] = size
+    if row.statistics:
+        job["statistics"] = "auto"
+    file = result.with_name("job.yaml")
+    file.write_text(json.dumps(job))
+    command = [sys.executable, "-m", "trilith", "train", str(file), "--no-report"]
+    command += "--json", str(result)
+    if row.runner == "core":
+        return ["taskset", "-c", str(max(os.sched_getaffinity(0))), *command]
+    return command
+
+
+def training_start_s(output: str) -> float:
+    """Return the Unix time at which training began, from the last progress line of `trilith train`."""
+    lines = [json.loads(line) for line in output.splitlines() if '"elapsed_s"' in line]
+    return float(datetime.fromisoformat(lines[-1]["at"]).timestamp() - lines[-1]["elapsed_s"])
+
+
+def measure(row: Row, log: Path, model: str, *flags: str) -> Figures:
+    """Run a row's command with these further flags, and return its metrics."""
+    with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
+        file = Path(folder, "result.json")
+        command = [*command_of(row, log, model, file), *flags]
+        usage, started_s = Usage(), time.monotonic()
+        output = usage.run(command, _TIMEOUT_S)
+        total_s, result = time.monotonic() - started_s, json.loads(file.read_text())
+    began_s = result["began_s"] if row.runner == "torch" else training_start_s(output)
+    examples, cpu_s = result["examples"], usage.cpu_s(began_s, began_s + result["elapsed_s"])
+    return {
+        "examples": examples,
+        "examples_per_s": examples / result["elapsed_s"],
+        "cpu_us": 1e6 * cpu_s / examples,
+        "total_cpu_us": 1e6 * usage.cpu_s() / examples,
+        "startup_cpu_s": usage.cpu_s() - cpu_s,
+        "total_s": total_s,
+        "peak_mb": usage.peak_bytes / 1e6,
+        "log_loss": result["log_loss"],
+    }
+
+
+def warm_up(rows: Sequence[Row], log: Path, model: str) -> None:
+    """Run each kind of job briefly, so that compiling its kernels does not count as startup."""
+    kinds = {(row.statistics, row.shards > 1): row for row in rows if row.runner != "torch"}
+    for row in kinds.values():
+        local = replace(row, runner="local", workers=1)
+        measure(local, log, model, "--max-examples", str(_WARM_UP_EXAMPLES))
+
+
+def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None) -> None:
+    """Measure the rows in order, and report each at once. Ray runs only during its own rows."""
+    notify(f"{'':22}" + "".join(f"{name:>15}" for name in _COLUMNS))
+    results = []
+    for is_on_ray, group in groupby(rows, lambda row: row.runner == "ray"):
+        with ray_cluster(rows) if is_on_ray else nullcontext() as address:
+            for row in group:
+                found = measure(row, log, model, *(("--cluster", address) if address else ()))
+                cells = (f"{found[name]:15,.{places}f}" for name, places in _COLUMNS.items())
+                notify(f"{row.name:22}" + "".join(cells))
+                results.append({"row": row.name, **found})
+                if out is not None:
+                    out.parent.mkdir(parents=True, exist_ok=True)
+                    out.write_text(json.dumps(results, indent=2) + "\n")
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.scaling",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add, data = parser.add_argument, parser.add_mutually_exclusive_group()
+    add("rows", nargs="*", type=parse_row, metavar="ROW", help=f"default: {' '.join(ROWS)}")
+    data.add_argument(
+        "--log",
+        type=Path,
+        metavar="FOLDER",
+        help=f"Parquet partitions with integer ID columns, {TIME} (seconds) and the label {LABEL}",
+    )
+    data.add_argument("--examples", type=int, help=f"size of the synthetic log ({EXAMPLES:,})")
+    add("--model", default="deepfm", metavar="KIND", help="Trilith's model.kind (deepfm)")
+    add("--no-warm-up", action="store_true", help="assume that the kernels are compiled")
+    add("--quick", action="store_true", help="run a smoke test; its results are unreliable")
+    add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
+    options = parser.parse_args()
+    rows = options.rows or [*map(parse_row, QUICK_ROWS if options.quick else ROWS)]
+    if options.log and not partitions_of(options.log):
+        parser.error(f"{options.log} has no *.parquet files")
+    check_installed(sorted({row.runner for row in rows} & {"torch", "ray"}))
+    use_temporary_home()
+    os.environ["TRILITH_LOG"] = "json"
+    with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
+        examples = options.examples or (QUICK_EXAMPLES if options.quick else EXAMPLES)
+        log = options.log.resolve() if options.log else write_log(Path(folder), examples)
+        if not options.no_warm_up:
+            notify("compiling kernels")
+            warm_up(rows, log, options.model)
+        measure_all(rows, log, options.model, options.json)
+
+
+if __name__ == "__main__":
+    main()
