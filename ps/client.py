@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
@@ -11,7 +12,7 @@ from trilith.base.errors import PsError, ShapeError
 from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.gradients import check_push
-from trilith.ps.handle import ShardHandle
+from trilith.ps.handle import BundlingShard, ShardHandle
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
     WITH_STATE,
@@ -25,7 +26,7 @@ from trilith.ps.messages import (
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U16, U64
     from trilith.ps.handle import PendingCall
@@ -102,6 +103,7 @@ class RoutingClient(ShardHandle):
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
+        self._bundling = [one for one in shards if isinstance(one, BundlingShard)]
         self._map = even_shard_map(len(self.shards))
         self._dense_owners: dict[str, int] = {}
         # The variables that the shards hold in slices; None until a pull has returned dense variables.
@@ -152,6 +154,17 @@ class RoutingClient(ShardHandle):
                 for at, shard in enumerate(self.shards)
             ]
         )
+
+    @contextmanager
+    def bundled(self) -> Iterator[None]:
+        """Let a push share its round trips with the next pull. Collect its result outside this context."""
+        for shard in self._bundling:
+            shard.hold()
+        try:
+            yield
+        finally:
+            for shard in self._bundling:
+                shard.flush()
 
     def fence(self, owners: Mapping[str, int]) -> None:
         """Send every shard each stream partition's fencing token, so that it rejects replaced workers."""

@@ -221,7 +221,7 @@ class DenseStore:
             variable = self._variables[name]
             spec = variable.spec
             variable.moved = True
-            given = for_kernel(np.ascontiguousarray(grad))
+            given = for_kernel(np.asarray(grad))
             if isinstance(spec.optimizer, SampleMerger):
                 spec.optimizer.merge(variable.weights, variable.state, given)
                 continue
@@ -230,13 +230,7 @@ class DenseStore:
                 variable.step = None
             else:
                 flat = variable.joined(flat, origin, version)
-            apply_variable(
-                np.int64(spec.optimizer.kind),
-                variable.words,
-                np.int64(spec.size),
-                flat,
-                variable.hyper,
-            )
+            apply_variable(spec.optimizer.kind, variable.words, spec.size, flat, variable.hyper)
 
     def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
         """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.

@@ -58,7 +58,8 @@ class ShardHandle(Protocol):
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingCall[Pulled]:
         """Start a pull of rows and, if `dense` is set, of the dense variables.
 
-        The result may or may not reflect pushes that are still in flight.
+        With `dense`, the pull runs after the pushes that this handle has begun, and may raise their errors.
+        Otherwise, its result may or may not reflect pushes that are still in flight.
         """
         ...
 
@@ -88,6 +89,15 @@ class ExampleShard(ShardHandle, Protocol):
     """A shard in this process that can be trained one example at a time."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None: ...
+
+
+@runtime_checkable
+class BundlingShard(Protocol):
+    """A remote shard that may delay the pushes after hold() until the next pull or flush()."""
+
+    def hold(self) -> None: ...
+
+    def flush(self) -> None: ...
 
 
 @runtime_checkable

@@ -28,21 +28,20 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Flight:
-    """A batch in the pipeline. `admitted` is set once the staleness bound allows its pull to start."""
+    """A batch in the pipeline."""
 
     number: int
     ready: Ready
-    admitted: bool = False
     pull: PendingCall[Pulled] | None = None
-    step: TrainingStep | None = None
 
 
 class PipelinedLearner(Closing):
     """A Learner that overlaps pulls, computation and pushes. Use it as a context manager in one thread.
 
-    A batch's rows are pulled once all earlier pushes except the last `staleness` are acknowledged, so at most
-    staleness + 1 pushes are in flight. A second thread collects acknowledgments and starts the pulls that
-    they allow. A partition's first push is acknowledged before its second push starts.
+    A batch's pull follows all earlier pushes except the last `staleness`, and at most staleness + 1 pushes
+    are in flight. If another batch is queued, a push waits for the next offer(), advance() or land(), so that
+    it can share a round trip with the next pull. A second thread collects acknowledgments. A partition's
+    first push is acknowledged before its second push starts.
 
     Outcomes become available in order, once all shards have acknowledged the push. The next method call
     raises any error. After an error only close() works, and it abandons the calls in flight.
@@ -71,13 +70,12 @@ class PipelinedLearner(Closing):
         self._staleness = staleness
         self._generation = generation
         self._stages = stages
-        # Guards the client, which is not thread-safe. Acquire this lock before _changed.
-        self._calling = threading.Lock()
         self._changed = threading.Condition()
         self._offered = self._acknowledged = 0
         self._ahead: deque[_Flight] = deque()
-        self._flying: deque[_Flight] = deque()
-        self._uncollected: deque[tuple[_Flight, TrainingStep, PendingCall[PushReceipt]]] = deque()
+        self._unsent: tuple[_Flight, TrainingStep] | None = None
+        self._flying: deque[tuple[_Flight, TrainingStep]] = deque()
+        self._uncollected: deque[PendingCall[PushReceipt]] = deque()
         self._settled: list[Outcome] = []
         # The number of the first pushed batch of each partition.
         self._first: dict[str, int] = {}
@@ -96,23 +94,30 @@ class PipelinedLearner(Closing):
         return bool(self._ahead)
 
     def offer(self, ready: Ready) -> None:
-        """Queue the next batch, and fetch its embeddings as soon as the staleness limit allows."""
-        with self._changed:
-            self._ahead.append(_Flight(self._offered, ready))
-            self._offered += 1
-        with self._stages.spent_on("pull"), self._noting_failure():
-            self._request_ahead()
+        """Queue the next batch and start its pull. Requires that the queue is not full."""
+        flight = _Flight(self._offered, ready)
+        self._ahead.append(flight)
+        self._offered += 1
+        with self._noting_failure(), self._stages.spent_on("push"), self._client.bundled():
+            self._send()
+            if ready.prepared.batch.size:
+                fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
+                flight.pull = self._client.begin_pull(fids, dense=True)
 
     def advance(self) -> None:
-        """Wait for the next batch's rows, compute it, and start its push. Requires `has_next`."""
+        """Wait for the next batch's rows, and compute its push. Requires `has_next`."""
         with self._noting_failure():
+            with self._stages.spent_on("push"):
+                self._send()
             with self._stages.spent_on("pull"):
-                flight = self._next()
+                flight = self._ahead.popleft()
+                self._wait_for_acknowledgments(flight.number - self._staleness)
                 pulled = None if flight.pull is None else flight.pull.result()
             with self._stages.spent_on("compute"):
-                step = flight.step = self._compute(flight.ready, pulled)
-            with self._stages.spent_on("push"):
-                self._send(flight, step)
+                self._unsent = flight, self._compute(flight.ready, pulled)
+            if not self._ahead:
+                with self._stages.spent_on("push"):
+                    self._send()
 
     def collect(self) -> list[Outcome]:
         """Return the newly acknowledged outcomes in order. Once none remain, raise any pending error."""
@@ -123,19 +128,18 @@ class PipelinedLearner(Closing):
             return settled
 
     def land(self) -> None:
-        with self._stages.spent_on("push"), self._changed:
-            self._changed.wait_for(lambda: not self._flying or self._failure is not None)
-            self._raise_failure()
+        with self._noting_failure(), self._stages.spent_on("push"):
+            self._send()
+            self._wait_for_acknowledgments(self._offered - len(self._ahead))
 
     def close(self) -> tuple[Sequence[Outcome], Sequence[Outcome]]:
         """Stop calling the shards. Return the uncollected batch results as (acknowledged, unacknowledged)."""
-        with self._calling, self._changed:
+        with self._changed:
             self._closed = True
             settled, self._settled = self._settled, []
             doubtful = [
-                Outcome.of(flight.ready.prepared, flight.step.learned(applied=True))
-                for flight in self._flying
-                if flight.step is not None
+                Outcome.of(flight.ready.prepared, step.learned(applied=True))
+                for flight, step in self._flying
             ]
             self._ahead.clear()
             self._flying.clear()
@@ -146,13 +150,10 @@ class PipelinedLearner(Closing):
         self._thread.join(deadline_s)
         return not self._thread.is_alive()
 
-    def _next(self) -> _Flight:
-        """Wait until the staleness bound allows the next batch to be computed, and return that batch."""
+    def _wait_for_acknowledgments(self, pushes: int) -> None:
         with self._changed:
-            flight = self._ahead[0]
-            self._changed.wait_for(lambda: flight.admitted or self._failure is not None)
+            self._changed.wait_for(lambda: self._acknowledged >= pushes or self._failure)
             self._raise_failure()
-            return flight
 
     def _compute(self, ready: Ready, pulled: Pulled | None) -> TrainingStep:
         if pulled is None:
@@ -169,50 +170,28 @@ class PipelinedLearner(Closing):
             return step
         return self._compensation.applied_to(step, ready.prepared, pulled)
 
-    def _send(self, flight: _Flight, step: TrainingStep) -> None:
+    def _send(self) -> None:
+        """Start the push of the last computed batch, unless it has started."""
+        if self._unsent is None:
+            return
+        (flight, step), self._unsent = self._unsent, None
         # A shard accepts any span as a partition's first, so it would not notice if the first push were lost
         # and the second arrived. After the first push, it rejects gaps.
         firsts = [self._first.setdefault(span.partition, flight.number) for span in step.spans]
         first = max((number for number in firsts if number != flight.number), default=-1)
+        self._wait_for_acknowledgments(first + 1)
+        # Record it before the call, because even a failed call may have reached some shards.
+        self._flying.append((flight, step))
+        push = self._client.begin_push(step.push(self._generation, flight.ready.state))
         with self._changed:
-            self._changed.wait_for(lambda: first < self._acknowledged or self._failure is not None)
-            self._raise_failure()
-        with self._calling:
-            with self._changed:
-                self._ahead.popleft()
-                # Record it before the call, because even a failed call may have reached some shards.
-                self._flying.append(flight)
-            push = self._client.begin_push(step.push(self._generation, flight.ready.state))
-            with self._changed:
-                self._uncollected.append((flight, step, push))
-                self._changed.notify_all()
+            self._uncollected.append(push)
+            self._changed.notify_all()
 
-    def _request_ahead(self) -> None:
-        """Start fetching the weights of queued batches, as far ahead as the staleness limit allows."""
-        with self._calling:
-            while (flight := self._due()) is not None:
-                batch, lookups = flight.ready.prepared.batch, flight.ready.lookups
-                if batch.size:
-                    fids = {table: lookup.fids for table, lookup in lookups.items()}
-                    flight.pull = self._client.begin_pull(fids, dense=True)
-                with self._changed:
-                    flight.admitted = True
-                    self._changed.notify_all()
-
-    def _due(self) -> _Flight | None:
-        with self._changed:
-            if self._closed or self._failure is not None:
-                return None
-            flight = next((each for each in self._ahead if not each.admitted), None)
-            if flight is None or flight.number > self._acknowledged + self._staleness:
-                return None
-            return flight
-
-    def _settle(self, flight: _Flight, step: TrainingStep, receipt: PushReceipt) -> None:
+    def _settle(self, receipt: PushReceipt) -> None:
         with self._changed:
             if self._closed or self._failure is not None:
                 return
-            self._flying.popleft()
+            flight, step = self._flying.popleft()
             self._acknowledged += 1
             self._settled.append(
                 Outcome.of(flight.ready.prepared, step.learned(applied=receipt.applied))
@@ -220,18 +199,14 @@ class PipelinedLearner(Closing):
             self._changed.notify_all()
 
     def _acknowledge(self) -> None:
-        """Wait for each push's acknowledgment in order, and start the next pulls. Runs in the background
-        thread.
+        """Wait for each push's acknowledgment in order. Runs in the background thread.
 
         The thread collects every started push, even after an error or close().
         """
         while self._wait_for_push():
-            flight, step, push = self._uncollected[0]
             # The error is stored, and raised in the training thread.
             with suppress(BaseException), self._noting_failure():
-                self._settle(flight, step, push.result())
-                self._request_ahead()
-            self._uncollected.popleft()
+                self._settle(self._uncollected.popleft().result())
 
     def _wait_for_push(self) -> bool:
         """Wait for a push to collect. Return False if no more will come."""

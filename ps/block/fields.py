@@ -56,7 +56,7 @@ class Fields:
     def integer(self, least: int = 0, most: int = _MOST) -> int:
         """Read an integer between `least` and `most`, inclusive."""
         found = self.take()
-        if not isinstance(found, int) or isinstance(found, bool) or not least <= found <= most:
+        if type(found) is not int or not least <= found <= most:
             raise self.malformed(
                 f"has a field with value {found!r:.40}, expected an integer from {least} to {most}"
             )
@@ -75,9 +75,7 @@ class Fields:
 
     def optional_time_us(self) -> int | None:
         found = self.take()
-        if found is None:
-            return None
-        return Fields(self._name, [found], self._what).time_us()
+        return None if found is None else Fields(self._name, [found], self._what).signed()
 
     def cursor(self) -> Cursor:
         """Read the next two fields, a model version and a fencing token, as a Cursor."""
@@ -97,8 +95,7 @@ class Fields:
 
     def entries(self, what: str, length: int | None) -> Iterator[Fields]:
         """Read a list of lists, each of which must have `length` fields unless that is None."""
-        among = self.inner(what)
-        return (among.inner(what, length) for _ in range(among.length))
+        return (Fields(self._name, one, what, length) for one in self.inner(what)._left)  # noqa: SLF001
 
     def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
         """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""
@@ -119,7 +116,6 @@ class Fields:
     def take(self) -> object:
         """Read the next field without validating it."""
         try:
-            found: object = next(self._left)
+            return next(self._left)
         except StopIteration:
             raise self.malformed(f"ends after only {self.length} fields") from None
-        return found

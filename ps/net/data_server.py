@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
 
-# Each worker's push stream and each waiting reader occupies a thread. Threads start on demand.
-_MOST_THREADS = 512
+# A worker's streams occupy up to two threads, and a waiting reader one. Threads start on demand.
+_MOST_THREADS = 1_024
 
 # How long stop() waits for in-flight calls.
 _GRACE_S = 0.5

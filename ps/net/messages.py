@@ -1,7 +1,7 @@
 """Encode and decode the requests and responses of the shard data service.
 
 Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server
-sent. Decoded arrays are read-only views of the message.
+sent. Decoded arrays are views of the message.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def pull_request(requested: TargetShard, fids: Mapping[str, arrays.U64], *, dens
     return seal_message(MessageKind.PULL, [*requested, tables, dense], arrays)
 
 
-def read_pull_request(data: bytes) -> tuple[TargetShard, dict[str, arrays.U64], bool]:
+def read_pull_request(data: bytes | memoryview) -> tuple[TargetShard, dict[str, arrays.U64], bool]:
     message = Message(data, MessageKind.PULL)
     with message.reading(5) as head:
         requested = _requested(head)
@@ -86,7 +86,7 @@ def pulled_response(pulled: Pulled) -> bytes:
     return seal_message(MessageKind.PULLED, [tables, dense, pulled.versions], arrays)
 
 
-def read_pulled_response(data: bytes) -> Pulled:
+def read_pulled_response(data: bytes | memoryview) -> Pulled:
     message = _read_response(data, MessageKind.PULLED)
     with message.reading(3) as head:
         rows: dict[str, arrays.F32] = {}
@@ -140,7 +140,7 @@ def push_request(requested: TargetShard, push: Push) -> bytes:
     return seal_message(MessageKind.PUSH, head, arrays)
 
 
-def read_push_request(data: bytes) -> tuple[TargetShard, Push]:
+def read_push_request(data: bytes | memoryview) -> tuple[TargetShard, Push]:
     message = Message(data, MessageKind.PUSH)
     with message.reading(11) as head:
         requested = _requested(head)
@@ -175,7 +175,7 @@ def receipt_response(receipt: PushReceipt) -> bytes:
     return seal_message(MessageKind.RECEIPT, fields)
 
 
-def read_receipt_response(data: bytes) -> PushReceipt:
+def read_receipt_response(data: bytes | memoryview) -> PushReceipt:
     with _read_response(data, MessageKind.RECEIPT).reading(3) as head:
         return PushReceipt(head.flag(), head.integer(), head.integer())
 
@@ -316,7 +316,7 @@ def rejection(error: PsError) -> bytes:
     return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
 
 
-def _read_response(data: bytes, kind: MessageKind) -> Message:
+def _read_response(data: bytes | memoryview, kind: MessageKind) -> Message:
     """Parse a response, or raise the error that was sent instead."""
     message = Message(data, kind, MessageKind.REJECTION)
     if message.kind is not MessageKind.REJECTION:

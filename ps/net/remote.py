@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 import numpy as np
@@ -20,26 +20,25 @@ from trilith.base.errors import (
 from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
-from trilith.ps.gradients import check_push
 from trilith.ps.handle import ShardHandle
-from trilith.ps.messages import Pulled
 from trilith.ps.net import connection, messages
 from trilith.ps.net.messages import TargetShard
-from trilith.ps.net.pushes import PushStream
-from trilith.ps.table.arrays import for_kernel
+from trilith.ps.net.pushes import RequestStream
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Push
-    from trilith.ps.net.pushes import PendingPush
+    from trilith.ps.messages import Pulled, Push, PushReceipt
+    from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
     from trilith.ps.stream import Positions
+
+T = TypeVar("T")
 
 # A base block is as large as the shard. This allows for 100 GB over a slow network.
 _BASE_DEADLINE_S = 1_800.0
@@ -81,57 +80,71 @@ class RemoteShard(ShardHandle):
         self._metadata = credentials(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
         unary, streamed = self._channel.unary_unary, self._channel.unary_stream
-        self._pull: Any = unary(connection.path(connection.PULL))
-        self._push: Any = self._channel.stream_stream(connection.path(connection.PUSH))
+        push: Any = self._channel.stream_stream(connection.path(connection.PUSH))
+        self._open_stream = partial(push, metadata=self._metadata)
         self._fence: Any = unary(connection.path(connection.FENCE))
         self._positions: Any = unary(connection.path(connection.POSITIONS))
         self._align: Any = unary(connection.path(connection.ALIGN))
         self._read: Any = streamed(connection.path(connection.READ))
         self._base: Any = streamed(connection.path(connection.BASE))
         self._changing = threading.Lock()
-        self._pushes: PushStream | None = None
-        self._closed = False
+        # Pulls without dense variables have their own stream, so that they do not wait for pushes.
+        self._streams: dict[str, RequestStream] = {}
+        self._closed = self._is_holding = False
 
     @property
     def is_unavailable(self) -> bool:
         """Whether a call has failed to reach the shard, with no successful call since."""
         return self._unavailable
 
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> _PendingPull:
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[Pulled]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.pull_request(self._requested, fids, dense=dense)
-        return _PendingPull(self, self._begin(self._pull, request))
+        self._is_holding = False
+        return self._send("training" if dense else "rows", request, messages.read_pulled_response)
 
-    def begin_push(self, push: Push) -> PendingPush:
+    def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
         """Send gradients to the shard without waiting. The caller must limit the requests in flight.
 
-        The arrays may be reused once this returns. Invalid gradients are rejected before they are sent.
+        The arrays may be reused once this returns.
         """
-        check_push(push.rows, push.dense)
         request = messages.push_request(self._requested, push)
-        deadline_s = self._clock.monotonic_s() + self._deadline_s
+        return self._send("training", request, messages.read_receipt_response)
+
+    def hold(self) -> None:
+        self._is_holding = True
+
+    def flush(self) -> None:
+        self._is_holding = False
+        for stream in list(self._streams.values()):
+            stream.flush()
+
+    def _send(
+        self, name: str, request: bytes, decode: Callable[[memoryview], T]
+    ) -> PendingRequest[T]:
         with self._changing:
-            in_flight = None if self._pushes is None else self._pushes.begin(request, deadline_s)
-            while in_flight is None:
-                if self._closed:
-                    raise self._gone("the client's connection to the shard was closed")
-                self._pushes = PushStream(
-                    self._open_pushes, self._named, self._responded, self._clock
-                )
-                in_flight = self._pushes.begin(request, deadline_s)
-        return in_flight
+            if self._closed:
+                raise self._gone("the client's connection to the shard was closed")
+            stream = self._streams.get(name)
+            if stream is None or stream.has_ended:
+                stream = RequestStream(self._open_stream, self._named, self._responded, self._clock)
+                self._streams[name] = stream
+        pending = stream.add(request, decode, self._clock.monotonic_s() + self._deadline_s)
+        if not self._is_holding:
+            stream.flush()
+        return pending
 
     def fence(self, owners: Mapping[str, int]) -> None:
         request = messages.fence_request(self._requested, owners)
-        messages.read_fenced_response(self.collect(self._begin(self._fence, request)))
+        messages.read_fenced_response(self._call(self._fence, request))
 
     def positions(self) -> Positions:
         request = messages.positions_request(self._requested)
-        return messages.read_positions_response(self.collect(self._begin(self._positions, request)))
+        return messages.read_positions_response(self._call(self._positions, request))
 
     def align(self, report: Report, wait_s: float) -> Window | None:
         request = messages.align_request(self._requested, report, int(wait_s * 1_000))
-        return messages.read_window_response(self.collect(self._begin(self._align, request)))
+        return messages.read_window_response(self._call(self._align, request))
 
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Return the shard's model updates after version `after`, waiting up to `wait_s` for the first.
@@ -155,38 +168,25 @@ class RemoteShard(ShardHandle):
         """Close the connection, which fails in-flight calls. Safe to call twice."""
         with self._changing:
             self._closed = True
-            pushes = self._pushes
-        if pushes is not None:
-            pushes.end(self._gone("the client's connection to the shard was closed"))
+        for stream in self._streams.values():
+            stream.end(self._gone("the client's connection to the shard was closed"))
         self._channel.close()
 
-    def collect(self, call: Any) -> bytes:
-        """Wait for an in-flight call and return its response bytes."""
+    def _call(self, method: Any, request: bytes) -> bytes:
         try:
+            call = method.future(request, timeout=self._deadline_s, metadata=self._metadata)
             response: bytes = call.result()
         except grpc.RpcError as error:
             raise self._named(error) from error
-        except grpc.FutureCancelledError as error:
+        except (ValueError, grpc.FutureCancelledError) as error:  # the channel is closed
             raise self._gone("the client's connection to the shard was closed") from error
         self._responded()
         return response
 
-    def _begin(self, method: Any, request: bytes) -> Any:
-        try:
-            return method.future(request, timeout=self._deadline_s, metadata=self._metadata)
-        except ValueError as error:  # gRPC raises this for a closed channel
-            raise self._gone("the client's connection to the shard was closed") from error
-
-    def _open_pushes(self, requests: Iterator[bytes]) -> Any:
-        try:
-            return self._push(requests, metadata=self._metadata)
-        except ValueError as error:
-            raise self._gone("the client's connection to the shard was closed") from error
-
     def _blocks(self, method: Any, request: bytes, deadline_s: float) -> Iterator[Block]:
         try:
             frames = method(request, timeout=deadline_s, metadata=self._metadata)
-        except ValueError as error:  # as in _begin
+        except ValueError as error:  # as in _call
             raise self._gone("the client's connection to the shard was closed") from error
         try:
             for announced in frames:
@@ -240,18 +240,3 @@ class RemoteShard(ShardHandle):
     def _gone(self, why: str) -> ShardUnavailableError:
         self._unavailable = True
         return ShardUnavailableError(self._where, why)
-
-
-@dataclass(frozen=True, slots=True)
-class _PendingPull:
-    remote: RemoteShard
-    call: Any
-
-    def result(self) -> Pulled:
-        """Wait for the rows. The caller owns the arrays and may modify them."""
-        pulled = messages.read_pulled_response(self.remote.collect(self.call))
-        return Pulled(
-            {table: for_kernel(rows) for table, rows in pulled.rows.items()},
-            {name: for_kernel(value) for name, value in pulled.dense.items()},
-            pulled.versions,
-        )

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 import grpc
 
 from trilith.base.errors import PsError, ShardFaultError
+from trilith.base.rpc.grpc_private import private_api_works, respond_and_receive
 from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
 from trilith.ps.net.selection import SelectionCache
+from trilith.ps.net.wire import is_pull, split_messages
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -38,6 +40,7 @@ class DataService:
         self._data = data
         self._token = token.encode()
         self._selections = SelectionCache()
+        self._is_direct = private_api_works()
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handler to register with a gRPC server."""
@@ -78,27 +81,38 @@ class DataService:
         return grpc.stream_stream_rpc_method_handler(admitted)
 
     def pull(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-
-        def work() -> bytes:
-            requested, fids, dense = messages.read_pull_request(request)
-            self._check(requested, "pull")
-            return messages.pulled_response(self._data.pull(fids, dense=dense))
-
         del context
-        return _respond("pull", work)
+        return _respond("pull", lambda: self._pull(request))
 
     def push(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Apply pushes in the order sent, and stop at the first that is rejected."""
+        """Handle bundles of pushes and pulls in the order sent, and stop at the first rejected request."""
         self._admit(context)
-        for request in requests:
-            try:
-                requested, push = messages.read_push_request(request)
-                self._check(requested, "push")
-                response = messages.receipt_response(self._data.push(push))
-            except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                yield _rejection("push", error)
-                return
-            yield response
+        context.send_initial_metadata(())
+        bundle = next(requests, None)
+        while bundle is not None:
+            responses = []
+            for request in split_messages(bundle):
+                call: Call = "pull" if is_pull(request) else "push"
+                try:
+                    responses.append(self._pull(request) if call == "pull" else self._push(request))
+                except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
+                    yield b"".join([*responses, _rejection(call, error)])
+                    return
+            if self._is_direct:
+                bundle = respond_and_receive(context, b"".join(responses))
+            else:
+                yield b"".join(responses)
+                bundle = next(requests, None)
+
+    def _pull(self, request: bytes | memoryview) -> bytes:
+        requested, fids, dense = messages.read_pull_request(request)
+        self._check(requested, "pull")
+        return messages.pulled_response(self._data.pull(fids, dense=dense))
+
+    def _push(self, request: memoryview) -> bytes:
+        requested, push = messages.read_push_request(request)
+        self._check(requested, "push")
+        return messages.receipt_response(self._data.push(push))
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Reject future gradient pushes from workers that no longer own the given stream partitions."""

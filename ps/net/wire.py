@@ -20,6 +20,7 @@ import xxhash
 from trilith.base.errors import CorruptFileError, CorruptMessageError, ShapeError
 from trilith.ps.block.codec import padded, padding
 from trilith.ps.block.fields import Fields
+from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -35,7 +36,9 @@ F32 = np.dtype("<f4")
 
 _PRELUDE = struct.Struct("<2sBBIQ")
 _CHECKSUM = struct.Struct("<Q")
-_BYTE = np.dtype("u1")
+_KIND_AT = 3
+# Up to this size, it is cheaper to copy bytes than to avoid the copy.
+_SMALL_BYTES = 1 << 16
 
 
 class MessageKind(IntEnum):
@@ -59,6 +62,9 @@ class MessageKind(IntEnum):
     REJECTION = 32
 
 
+_NAMES = {kind: kind.name.lower() for kind in MessageKind}
+
+
 def seal_message(
     kind: MessageKind, head: Sequence[object], arrays: Sequence[npt.NDArray[Any]] = ()
 ) -> bytes:
@@ -70,14 +76,17 @@ def seal_message(
         packed: bytes = msgpack.packb(head)
     except (OverflowError, ValueError, TypeError) as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
-    body_bytes = sum(padded(array.nbytes) for array in arrays)
-    parts: list[bytes | memoryview] = [
-        _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), body_bytes),
-        packed,
-        padding(_PRELUDE.size + len(packed)),
-    ]
+    body: list[Any] = []
+    body_bytes = 0
     for array in arrays:
-        parts += [array.reshape(-1).view(_BYTE).data, padding(array.nbytes)]
+        gap = padding(array.nbytes)
+        body += array, gap
+        body_bytes += array.nbytes + len(gap)
+    prelude = _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), body_bytes)
+    parts = [prelude, packed, padding(_PRELUDE.size + len(packed)), *body]
+    if body_bytes <= _SMALL_BYTES:
+        whole = b"".join(parts)
+        return whole + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(whole))
     checksum = xxhash.xxh3_64()
     for part in parts:
         checksum.update(part)
@@ -85,11 +94,31 @@ def seal_message(
     return b"".join(parts)
 
 
+def split_messages(bundle: bytes) -> Iterator[memoryview]:
+    """Yield writable views of concatenated messages, without verifying them. They may alias `bundle`."""
+    is_small = len(bundle) <= _SMALL_BYTES
+    rest = (
+        memoryview(bytearray(bundle)) if is_small else for_kernel(np.frombuffer(bundle, "u1")).data
+    )
+    while len(rest) >= _PRELUDE.size:
+        _, _, _, head_bytes, body_bytes = _PRELUDE.unpack_from(rest)
+        size = padded(_PRELUDE.size + head_bytes) + body_bytes + _CHECKSUM.size
+        if size >= len(rest):
+            break
+        yield rest[:size]
+        rest = rest[size:]
+    yield rest
+
+
+def is_pull(message: memoryview) -> bool:
+    return len(message) > _KIND_AT and message[_KIND_AT] == MessageKind.PULL
+
+
 def little(array: npt.NDArray[Any], dtype: np.dtype[Any], what: str) -> npt.NDArray[Any]:
     """Return a contiguous version of the array. Raises ShapeError if it does not have `dtype`."""
     if array.dtype != dtype:
         raise ShapeError(f"{what}: got dtype {array.dtype.name}, expected {dtype.name}")
-    return np.ascontiguousarray(array, dtype=dtype)
+    return np.ascontiguousarray(array)
 
 
 class Message:
@@ -100,7 +129,7 @@ class Message:
 
     def __init__(self, data: bytes | memoryview, *expected: MessageKind) -> None:
         """Verify and parse `data`, which must not change afterward because arrays are views of it."""
-        view = memoryview(data).toreadonly()
+        view = memoryview(data)
         head_bytes, body_bytes, kind = _prelude(view)
         body_at = padded(_PRELUDE.size + head_bytes)
         whole = body_at + body_bytes + _CHECKSUM.size
@@ -117,7 +146,7 @@ class Message:
         if kind not in expected:
             names = " or ".join(one.name.lower() for one in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
-        self.kind = MessageKind(kind)
+        self.kind = expected[expected.index(kind)]
         self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
         self._body = view[body_at : body_at + body_bytes]
         self._at = 0
@@ -134,12 +163,12 @@ class Message:
         if count == 0:
             return np.empty(shape, dtype=dtype)
         at, self._at = self._at, self._at + padded(size)
-        return np.frombuffer(self._body, dtype=dtype, count=count, offset=at).reshape(shape)
+        return np.ndarray(shape, dtype, self._body, at)
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
         """Yield a reader of the header, which has `length` fields. On exit, check all arrays were read."""
-        name = self.kind.name.lower()
+        name = _NAMES[self.kind]
         try:
             yield Fields(name, self._head, "head", length)
         except CorruptFileError as error:

@@ -82,7 +82,7 @@ class TableRows:
         self.recent: U64 | None = None
 
     def __len__(self) -> int:
-        return int(self.arrays.counters[index.LIVE])
+        return self.arrays.counters.item(index.LIVE)
 
     def image(self) -> RowsImage:
         """Return views of the memory in use. No model update may be in progress."""
@@ -123,10 +123,11 @@ class TableRows:
 
     @property
     def clock_s(self) -> int:
-        return int(self.arrays.counters[index.CLOCK_S])
+        return self.arrays.counters.item(index.CLOCK_S)
 
     def advance_clock(self, now_s: int) -> None:
-        self.arrays.counters[index.CLOCK_S] = max(self.clock_s, min(now_s, _LAST_SECOND))
+        if now_s > self.clock_s:
+            self.set_clock(now_s)
 
     def set_clock(self, now_s: int) -> None:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)

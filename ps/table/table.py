@@ -176,27 +176,27 @@ class Table:
         if self.spec.on_full == "error":
             make_room(rows, fids)
         counters = rows.arrays.counters
-        admitted, rejected = int(counters[index.ADMITTED]), int(counters[index.REJECTED])
+        admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
         if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
             merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room)
-        elif (missing := self._step(gradients, now_s)).size:
+        elif (missing := self._step(fids, grads, counts, now_s)).size:
             push.push_missing(*given, rows.epoch, missing, missing.size, *room)
-        return int(counters[index.ADMITTED]) - admitted, int(counters[index.REJECTED]) - rejected
+        return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply one optimizer step to each feature ID that has a row, and skip the others.
 
         Call ps.table.checks.check_gradients() first.
         """
-        self._step(gradients, self._advance(now_s))
-
-    def _step(self, gradients: RowGradients, now_s: int) -> I64:
-        """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
-        rows, fids = self._rows, as_fids(gradients.fids)
         grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
+        self._step(as_fids(gradients.fids), grads, counts, self._advance(now_s))
+
+    def _step(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
+        """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
+        rows = self._rows
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
         missing = np.empty(fids.size, dtype=np.int64)
         return missing[: push.push_found(*given, rows.epoch, *scratch(), missing)]

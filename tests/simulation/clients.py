@@ -72,7 +72,9 @@ class ShardClient:
         return self.begin_push(push).result()
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Call:
-        return self._send("pull", lambda server: server.pull(fids, dense=dense))
+        before = self._last_push
+        after = before if dense and before is not None and not before.done() else None
+        return self._send("pull", lambda server: server.pull(fids, dense=dense), after=after)
 
     def begin_push(self, push: Push) -> Call:
         before = self._last_push

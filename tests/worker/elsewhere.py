@@ -106,7 +106,9 @@ class Connection:
         def pull(shard: Shard) -> Pulled:
             return Pulled(shard.pull(fids), shard.pull_dense() if dense else {})
 
-        return self._begin(self._pulling, lambda: self.process.call(pull))
+        return self._begin(
+            self._pushing if dense else self._pulling, lambda: self.process.call(pull)
+        )
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
         if self._stream.broken is not None:

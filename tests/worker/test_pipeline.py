@@ -135,7 +135,7 @@ class Watching(RoutingClient):
         self.most_ahead = self.most_in_flight = self.pulls = self.begun = self.done = 0
 
     def begin_pull(self, *args: object, **kwargs: object):  # type: ignore[no-untyped-def]
-        self.most_ahead = max(self.most_ahead, self.pulls - self.done)
+        self.most_ahead = max(self.most_ahead, self.pulls - self.begun)
         self.pulls += 1
         return super().begin_pull(*args, **kwargs)  # type: ignore[arg-type]
 
@@ -166,7 +166,7 @@ def test_rows_are_never_staler_than_allowed(staleness: int, number: int) -> None
     batches = prepared(*[records(n * 20, (n + 1) * 20) for n in range(40)])
     outcomes = run(learner_of(Counting(FEATURES.layout), client, staleness), batches)
     assert [outcome.prepared for outcome in outcomes] == batches
-    # Of batch n, at most `staleness` of those before it were not acknowledged yet.
+    # A pull runs after the pushes that began before it, so it misses at most `staleness` of them.
     assert client.most_ahead <= staleness
     assert client.most_in_flight <= staleness + 1
     reference = [Shard(spec) for spec in counting_specs(number)]

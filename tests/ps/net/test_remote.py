@@ -26,6 +26,8 @@ from trilith.base.errors import (
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, RowGradients
+from trilith.ps.net import service
+from trilith.ps.net.wire import split_messages
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.remote import RemoteShard
 
 pytestmark = pytest.mark.system
+with_both_apis = pytest.mark.usefixtures("grpc_api")
 
 
 @given(shards=st.integers(1, 3), seed=st.integers(0, 2**32 - 1), steps=st.integers(1, 6))
@@ -87,6 +90,7 @@ def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
     assert not (again["factors"] == 7).any()
 
 
+@with_both_apis
 def test_pushes_in_flight_are_applied_in_the_order_begun(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -105,6 +109,7 @@ def test_pushes_in_flight_are_applied_in_the_order_begun(
     assert held.shard.digest() == reference.digest()
 
 
+@with_both_apis
 def test_order_is_kept_by_many_senders_of_their_own_partitions(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -148,6 +153,46 @@ def test_pulls_are_answered_while_pushes_wait(held: ConcurrentShard, handle: Rem
     assert push.result().applied
 
 
+@with_both_apis
+def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
+    handle, monkeypatch
+) -> None:
+    bundles = []
+
+    def recorded(bundle):
+        bundles.append(list(split_messages(bundle)))
+        return bundles[-1]
+
+    monkeypatch.setattr(service, "split_messages", recorded)
+    client, expected = RoutingClient([handle]), make()
+    with client.bundled():
+        push = client.begin_push(make_push(1, 0, 10))
+        pull = client.begin_pull(EVERYTHING, dense=True)
+    assert push.result() == expected.push(make_push(1, 0, 10))
+    assert (pull.result().rows["factors"] == expected.pull(EVERYTHING)["factors"]).all()
+    with client.bundled():
+        alone = client.begin_push(make_push(1, 10, 20))
+    assert alone.result().applied
+    assert [len(bundle) for bundle in bundles] == [2, 1]
+
+
+@with_both_apis
+def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handle) -> None:
+    handle.hold()
+    push = handle.begin_push(make_push(1, 0, 10))
+    with pytest.raises(UnknownTableError):
+        handle.begin_pull({"nobody": EVERYTHING["linear"]}, dense=True).result()
+    assert push.result().applied
+    assert not handle.is_unavailable
+
+
+def test_large_pulled_rows_are_writable(handle) -> None:
+    fids = {"factors": np.arange(20_000, dtype=np.uint64)}
+    rows = handle.pull(fids)["factors"]
+    rows -= make().pull(fids)["factors"]
+    assert not rows.any()
+
+
 def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -162,6 +207,7 @@ def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
     assert held.shard.digest() == expected.digest()
 
 
+@with_both_apis
 def test_a_rejected_push_takes_those_behind_it_along_and_nothing_else(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -194,9 +240,9 @@ def test_every_rejection_of_a_shard_is_raised_as_itself(
         handle.push(Push((Span("p", 0, 1),), 0, rows={"linear": wide}))
     bad = RowGradients(fids, np.full((3, 1), np.nan, np.float32), counts)
     with pytest.raises(NonFiniteGradientError):
-        handle.begin_push(Push((Span("p", 0, 1),), 0, rows={"linear": bad}))
+        handle.push(Push((Span("p", 0, 1),), 0, rows={"linear": bad}))
     with pytest.raises(NonFiniteGradientError):
-        handle.begin_push(Push((Span("p", 0, 1),), 0, dense={"b": np.full(4, np.inf, np.float32)}))
+        handle.push(Push((Span("p", 0, 1),), 0, dense={"b": np.full(4, np.inf, np.float32)}))
     many = np.arange(2_000, dtype=np.uint64)
     full = RowGradients(many, np.ones((2_000, 1), np.float32), np.ones(2_000, np.uint32))
     with pytest.raises(TableFullError) as rejected:

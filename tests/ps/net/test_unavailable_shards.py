@@ -69,6 +69,7 @@ def test_nobody_there_is_noticed_at_once(server: ShardDataServer) -> None:
         assert handle.is_unavailable
 
 
+@pytest.mark.usefixtures("grpc_api")
 def test_one_that_does_not_answer_is_given_up_at_the_deadline(
     held: ConcurrentShard, server: ShardDataServer
 ) -> None:
@@ -88,6 +89,7 @@ def test_one_that_does_not_answer_is_given_up_at_the_deadline(
         assert not handle.is_unavailable
 
 
+@pytest.mark.usefixtures("grpc_api")
 def test_closing_ends_what_is_in_flight(held: ConcurrentShard, server: ShardDataServer) -> None:
     held.gate.clear()
     handle = remote(server)
@@ -137,6 +139,7 @@ def test_the_end_of_a_process_is_noticed_within_the_deadline(end: signal.Signals
         process.kill()
 
 
+@pytest.mark.usefixtures("grpc_api")
 def test_a_process_that_came_back_is_found_again(held: ConcurrentShard) -> None:
     first = serve(held)
     first.start()
@@ -182,7 +185,7 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
         with connections.connecting([leader]) as (handle,):
             pull = handle.begin_pull(EVERYTHING, dense=True)
             connections.abandon_replaced(RoutingTable((1, 1), (leader,)))
-            assert not pull.call.done()
+            assert not pull.response.done()
             connections.abandon_replaced(RoutingTable((1, 2), (None,)))
             with pytest.raises(ShardUnavailableError, match="closed"):
                 pull.result()
