@@ -21,28 +21,19 @@ if TYPE_CHECKING:
 # Sums of squares of larger values could overflow float32 (ps.kernels.optimize).
 GRADIENT_LIMIT = 1e15
 _LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
-# Up to this size, copying a dense gradient costs less than a check of its own.
-_SMALL = 8_192
 
 
 def check_gradient(where: str, grads: F32) -> None:
     """Raise NonFiniteGradientError if any gradient is NaN, infinite or above 1e15 in magnitude."""
-    if not _is_within_limit(grads):
-        raise NonFiniteGradientError(where, GRADIENT_LIMIT)
-
-
-def _is_within_limit(grads: F32) -> bool:
     flat = for_kernel(np.ascontiguousarray(grads, np.float32)).reshape(-1)
-    return bool(largest_magnitude(flat.view(np.int32)) <= _LIMIT_BITS)
+    if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
+        raise NonFiniteGradientError(where, GRADIENT_LIMIT)
 
 
 def check_push(rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> None:
     """Raise NonFiniteGradientError if a shard would reject these updates."""
     for key, gradients in rows.items():
         check_gradient(f"table {key.removesuffix(WITH_STATE)!r}", gradients.grads)
-    small = [np.asarray(one, np.float32).tobytes() for one in dense.values() if one.size <= _SMALL]
-    if len(small) > 1 and _is_within_limit(np.frombuffer(bytearray().join(small), np.float32)):
-        dense = {key: grad for key, grad in dense.items() if grad.size > _SMALL}
     for key, grad in dense.items():
         # Optimizer state has sums of squares, so it only needs to be finite.
         if not (key.endswith(WITH_STATE) and np.isfinite(grad).all()):
