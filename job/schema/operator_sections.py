@@ -49,8 +49,8 @@ class StatusPageSection:
     tokens: ServiceTokens = tokens_key()
 
 
-# required: never two on one machine. preferred: on separate machines if there are enough.
 MAX_WORKERS, MAX_REPLICAS = 1_024, 64
+# required: never two on one machine. preferred: on separate machines if there are enough.
 Apart = Literal["required", "preferred"]
 
 
