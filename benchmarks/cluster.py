@@ -75,7 +75,7 @@ tables:
     initializer: {{kind: normal, scale: 0.01}}
 dense:
   optimizer: {{kind: adam, learning_rate: 0.001}}
-train: {{batch_size: {batch}, metrics: {{window: null}}}}
+train: {{batch_size: {batch}, active_workers: all, metrics: {{window: null}}}}
 serve: {{sync_interval: 1s}}
 store: {{url: "{folder}/store", checkpoint_every: 1s}}
 cluster: {{replicas: 0, standbys: 0, start_timeout: 300s}}

@@ -73,6 +73,7 @@ features:
   - {name: item, kind: categorical}
   - {name: "C{1..8}", kind: categorical}
 model: {kind: fm, dim: 8}
+train: {active_workers: all}
 store: {url: store}
 """
 _START_S, _SETTLE_S = 180.0, 8.0

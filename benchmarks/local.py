@@ -125,7 +125,9 @@ class Load:
             model=self.model,
             optimizer=self.optimizer,
             initializer="zeros" if "logistic" in self.model else "normal, scale: 0.01",
-            train=self.train if workers is None else f"{self.train}, workers: {workers}",
+            train=self.train
+            if workers is None
+            else f"{self.train}, workers: {workers}, active_workers: all",
         )
 
 

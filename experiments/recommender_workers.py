@@ -53,7 +53,7 @@ def hit_rates(log: Log, workers: int, *, by_user: bool) -> tuple[float, float]:
                 "item": "item",
                 "repeats": log.repeats,
             },
-            "train": {"workers": workers, "shards": 2, "max_jump": None},
+            "train": {"workers": workers, "active_workers": "all", "shards": 2, "max_jump": None},
             "admin": "off",
             "status_page": "off",
         }

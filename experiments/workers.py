@@ -1,7 +1,7 @@
 """Model quality by the number of workers.
 
 Globo.com's clicks are split by user into 32 files that cover the same three days, like the partitions of a topic. Each job has
-default settings and two shards, with its workers as threads of one process. The PyTorch module needs the extra `torch`.
+two shards, and all its workers are active, as threads of one process. The PyTorch module needs the extra `torch`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MODELS: dict[str, dict[str, Any]] = {
         "statistics": "auto",
     },
 }
-# Workers and shards. With one shard, built-in models train example by example.
+# Workers and shards.
 ONE_PROCESS = (1, 1)
 SETUPS = (ONE_PROCESS, *((workers, 2) for workers in (1, 2, 8, 32)))
 PARTITIONS, DAYS = 32, 3
@@ -58,6 +58,7 @@ def run(model: str, setup: tuple[int, int], seed: int, part: int) -> float:
         "event_time": {"column": TIME, "unit": "us"},
         "train": {
             "workers": setup[0],
+            "active_workers": "all",
             "shards": setup[1],
             "seed": seed,
             "metrics": {"impression": "slate"},

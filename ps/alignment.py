@@ -35,6 +35,7 @@ class Membership:
     """A worker's partitions and the settings that keep workers close in event time, sent in its first report.
 
     partitions_in_job: The total over all workers. stage: Increases when the job moves on to other partitions.
+    batch_size: The size that the workers share while the model is young. If None, each trains on full batches.
     drift_ticks: The minimum time window, in 2 s units. If None, count and history features determine it.
     timeout_s: How long the other workers wait for an unresponsive worker.
     """
@@ -42,7 +43,7 @@ class Membership:
     partitions: tuple[str, ...]
     partitions_in_job: int
     stage: int
-    batch_size: int
+    batch_size: int | None
     drift_ticks: int | None
     timeout_s: float
 
@@ -170,11 +171,12 @@ class Aligner:
         spread_s = (foremost - slowest) * TICK_S if foremost - slowest <= MOST_TICK else 0
         self.spread_s += _SPREAD_RATE * (spread_s - self.spread_s)
         self.batches_behind += window.is_behind and self._rules.drift_ticks is None
-        if window.has_barrier:
+        size = self._rules.batch_size
+        if window.has_barrier or size is None:
             return window
         working = sum(one.state == "working" for one in self._readers.values())
-        share = max(int(_budget(self._rules, records, working)) // max(working, 1), 1)
-        return replace(window, batch_size=share if share < self._rules.batch_size else None)
+        share = max(int(_budget(size, records, working)) // max(working, 1), 1)
+        return replace(window, batch_size=share if share < size else None)
 
     def _join(
         self, key: tuple[int, str], member: Membership, now_s: float, trained: Trained
@@ -254,8 +256,9 @@ class Aligner:
     def _open(self, waiting: list[_Reader], rules: Membership, records: int) -> None:
         reports = [one.report for one in waiting if one.report is not None]
         begin = min(one.ticks[0] for one in reports)
-        budget = _budget(rules, records, len(reports))
-        end = min(_tick_after(reports, budget), *(one.fits_until for one in reports))
+        end = min(one.fits_until for one in reports)
+        if rules.batch_size is not None:
+            end = min(end, _tick_after(reports, _budget(rules.batch_size, records, len(reports))))
         if rules.drift_ticks is None:
             end = min(end, max(begin + _LONGEST_TICKS, _tick_after(reports, _FIRST_WINDOW)))
         end = max(end, begin + (rules.drift_ticks or 0))
@@ -285,9 +288,9 @@ class Aligner:
         )
 
 
-def _budget(rules: Membership, records: int, workers: int) -> float:
+def _budget(batch_size: int, records: int, workers: int) -> float:
     """Return how many examples all workers together may have in flight."""
-    usual = max(rules.batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
+    usual = max(batch_size, records * _WINDOW_SHARE, _SMALLEST_BATCH * workers)
     return min(usual, max(_FIRST_WINDOW, records * _FIRST_SHARE))
 
 

@@ -207,7 +207,7 @@ class BatchLoop:
             own.partitions,
             own.partitions_in_job,
             stage=int(stage is not None and stage[0] == "live"),
-            batch_size=settings.batch_size,
+            batch_size=settings.batch_size if settings.shrinks_batches else None,
             drift_ticks=None if is_exact else int(drift_s // TICK_S),
             timeout_s=settings.max_wait_s,
         )

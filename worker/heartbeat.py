@@ -44,6 +44,11 @@ class Assignment:
     continues: bool = False
     partitions_in_job: int = 0
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether other workers own all partitions."""
+        return self.partitions_in_job > 0 and not self.partitions
+
 
 @dataclass(frozen=True, slots=True)
 class WorkerHeartbeat:

@@ -54,6 +54,7 @@ class WorkerSettings:
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
     compensates: Whether to correct stale gradients (ADR 0070).
+    shrinks_batches: Whether a young model's batches are divided among the workers (ADR 0071).
     make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
     waiting: Set if labels are delayed. The folder for what was served until they arrive (ADR 0096).
     """
@@ -75,6 +76,7 @@ class WorkerSettings:
     logs: tuple[RetrievalLog, ...] = ()
     compensates: bool = False
     batch_size: int = 1
+    shrinks_batches: bool = False
     max_drift_s: float | None = None
     max_wait_s: float = MAX_WAIT_S
     make_recommender: Callable[[], Recommends] | None = None

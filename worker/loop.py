@@ -175,7 +175,7 @@ class WorkerLoop:
             return
         self._letting_go_since_s = None
         leaders = desired.routing_table.leaders
-        if stream is None or self._standstill is not None:
+        if stream is None or stream.assignment.is_idle or self._standstill is not None:
             phase, error = self._standstill or ("waiting", None)
             self._idle(seen, phase, desired.barrier, error)
         elif desired.barrier is not None and stream.is_even and leaders == self._leaders:
@@ -235,7 +235,8 @@ class WorkerLoop:
             # The worker owns no partitions under this generation, and reports the error.
             self._stream = self._taken_up(_nothing(assignment), None)
             self._standstill = ("failed", error)
-        self._heartbeats.take_up(self._stream.assignment, self._stream.state)
+        state = None if assignment.is_idle else self._stream.state
+        self._heartbeats.take_up(self._stream.assignment, state)
         self._reported_batches = self._counted_batches = self._stream.batches
 
     def _taken_up(self, assignment: Assignment, before: AssignedStream | None) -> AssignedStream:

@@ -67,6 +67,11 @@ def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
 def status_panel(status: JobStatus) -> RenderableType:
     parts: list[RenderableType] = [_title(status), *_problems(status.problems)]
     parts += [*loop_lines(status.metrics), _metrics(status)]
+    if status.active_workers > 1 or status.idle_workers_reason:
+        reason = status.idle_workers_reason and f" ({status.idle_workers_reason})"
+        parts.append(
+            Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
+        )
     if status.shards:
         parts.append(_shards_table(status.shards))
     if status.replicas:

@@ -139,6 +139,8 @@ class JobStatus(google.protobuf.message.Message):
     MODELS_FIELD_NUMBER: builtins.int
     OPERATIONS_FIELD_NUMBER: builtins.int
     PROBLEMS_FIELD_NUMBER: builtins.int
+    ACTIVE_WORKERS_FIELD_NUMBER: builtins.int
+    IDLE_WORKERS_REASON_FIELD_NUMBER: builtins.int
     job: builtins.str
     model: builtins.str
     version: builtins.str
@@ -153,6 +155,9 @@ class JobStatus(google.protobuf.message.Message):
     examples: builtins.int
     examples_per_s: builtins.float
     event_ts_us: builtins.int
+    active_workers: builtins.int
+    """The number of workers that own partitions. If other workers are idle, the reason is not empty."""
+    idle_workers_reason: builtins.str
     @property
     def paused(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Pausable.ValueType]: ...
     @property
@@ -216,9 +221,11 @@ class JobStatus(google.protobuf.message.Message):
         models: collections.abc.Iterable[Global___ServedModel] | None = ...,
         operations: collections.abc.Iterable[Global___Operation] | None = ...,
         problems: collections.abc.Iterable[Global___Problem] | None = ...,
+        active_workers: builtins.int = ...,
+        idle_workers_reason: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["guard", b"guard", "store", b"store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
 
 Global___JobStatus: typing_extensions.TypeAlias = JobStatus
 

@@ -30,6 +30,7 @@ from trilith.cluster.coordinator.members import Members
 from trilith.cluster.coordinator.model_choice import ModelChoice
 from trilith.cluster.coordinator.operation_tracker import Operations
 from trilith.cluster.coordinator.ownership import Ownership, Partitions
+from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover, with_pinned_encoders
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
@@ -148,6 +149,7 @@ class Coordinator:
                 store,
                 clock,
                 compatibility.allows_worker,
+                Parallelism(plan.train, fleet.shared_cpus),
             ),
             barrier=Barrier(store.term * _BARRIERS_PER_TERM),
             compatibility=compatibility,

@@ -91,6 +91,11 @@ class Fleet(Protocol):
         ...
 
     @property
+    def shared_cpus(self) -> int | None:
+        """The number of CPUs that the workers share if they are threads of one process, else None."""
+        ...
+
+    @property
     def stops_at_checkpoints(self) -> bool:
         """Whether workers pause between two batches when a checkpoint is taken.
 

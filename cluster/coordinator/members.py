@@ -165,6 +165,13 @@ class Members:
         with self._changed:
             return self._counting.states()
 
+    def progress(self) -> tuple[int, int]:
+        """Return the number of examples trained on, and the latest event time of the current assignments."""
+        with self._changed:
+            carried, reports = self._counting.carried, self._counting.last.values()
+            examples = sum(one.examples for one in (carried, *reports) if one is not None)
+            return examples, max((one.event_ts_us for one in reports), default=0)
+
     @property
     def counted(self) -> Positions:
         """The stream offsets up to which workers have reported metrics since the last reset(), as a copy."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.pace import beat_s
+from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 SILENT_S = 10.0
 # With slowed heartbeats, the limit is this many intervals, so that two in a row may be lost.
 _SILENT_BEATS = 5
-# Workers start one after another, so wait this long for all of them before the first assignment.
+# Workers start one after another, so wait this long for enough of them before the first assignment.
 _SETTLE_S = 3.0
 # How often to list partitions, which may be a slow remote call. New live partitions are more urgent.
 _POLL_S, _LIVE_POLL_S = 10.0, 1.0
@@ -127,6 +128,7 @@ class Ownership:
     """The assignment of stream partitions to live workers. Any thread may read it.
 
     `store` issues the fencing tokens, and `is_fit` returns whether a worker may get partitions.
+    `active` is the number of workers that own partitions, with the reason why the others do not.
     """
 
     def __init__(
@@ -137,7 +139,9 @@ class Ownership:
         store: JobStore,
         clock: Clock,
         is_fit: Callable[[int], bool],
+        parallelism: Parallelism,
     ) -> None:
+        self._parallelism = parallelism
         self._fleet = fleet
         self._members = members
         self._partitions = partitions
@@ -152,6 +156,7 @@ class Ownership:
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
         self.skips: Skips = {}
+        self.active = WorkerLimit(0)
 
     def of(self, worker: int, process: str) -> Assignment | None:
         """Return the assignment of a worker process, or None."""
@@ -192,11 +197,19 @@ class Ownership:
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
-        if not self._owners and len(self.live()) < self._fleet.workers and waited_s < _SETTLE_S:
+        self._parallelism.observe(*self._members.progress())
+        limit = self._parallelism.limit(self._fleet.workers)
+        if not self._owners and len(self.live()) < limit.workers and waited_s < _SETTLE_S:
             return []
         self._look()
         with self._changing:
-            return self._deal(self.live())
+            live, known = self.live(), len(self._known)
+            changed = self._deal(live, limit.workers)
+        if known <= limit.workers and known < self._fleet.workers:
+            limit = WorkerLimit(known, f"the stream has {known} partition(s)")
+        is_short = len(live) < limit.workers
+        self.active = WorkerLimit(len(live), "the others are down") if is_short else limit
+        return changed
 
     def revoke(
         self, skips: Skips, state: WorkerState | None, *, stage: Stage | None = None
@@ -237,13 +250,14 @@ class Ownership:
             state = replace(state, metrics=carried_state(state.metrics))
         return Assignment(generation, own, self.skips, state, continues, len(self._known))
 
-    def _deal(self, live: dict[int, str]) -> list[int]:
+    def _deal(self, live: dict[int, str], limit: int) -> list[int]:
         before = {
             worker: owner.assignment.partitions
             for worker, owner in self._owners.items()
             if live.get(worker) == owner.process
         }
-        wanted = assign(self._known, live, before)
+        active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
+        wanted = dict.fromkeys(live, ()) | assign(self._known, active, before)
         changed = sorted(
             worker
             for worker, own in wanted.items()

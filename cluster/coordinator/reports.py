@@ -128,6 +128,8 @@ class JobStatus:
     models: Sequence[ServedModel] = ()
     problems: Sequence[Problem] = ()
     operations: Sequence[Operation] = ()
+    active_workers: int = 0
+    idle_workers_reason: str = ""
 
     @property
     def phase(self) -> str:

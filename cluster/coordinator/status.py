@@ -68,6 +68,8 @@ def job_status(
         guard=guard,
         models=models,
         operations=coordinator.operations.listed(),
+        active_workers=job.ownership.active.workers,
+        idle_workers_reason=job.ownership.active.reason,
     )
 
 

@@ -6,6 +6,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
+from trilith.base.units import Routine
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.pace import poll_s
 
@@ -71,8 +72,14 @@ class Supervisor:
         """
 
         def review() -> None:
-            if self._job.ownership.review():
-                self._job.fleet.nudge()
+            job, before = self._job, self._job.ownership.active
+            if job.ownership.review():
+                job.fleet.nudge()
+            (active, reason), workers = job.ownership.active, job.fleet.workers
+            if workers > 1 and active != before.workers and (reason or before.reason):
+                job.notify(
+                    Routine(f"active workers: {active} of {workers}{reason and f' ({reason})'}")
+                )
 
         self._repeat(review, self._stepped)
 

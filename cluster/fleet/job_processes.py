@@ -85,11 +85,13 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
     train = plan.train
     can_stop = train.early_stopping and train.passes > 1 and train.predicts
     is_finite = live(plan.source) is None or staged(plan.source) is not None
+    # The number of prefetched batches is fixed, so it must also suit them after they have grown.
+    at_once = batches_at_once(max(train.batch_size, train.full_batch_size // 4))
     return WorkerSettings(
         metrics=train.metrics,
         quarantine=_own_file(train.quarantine, number, workers),
         grain=train.grain or "batch",
-        prefetch_batches=train.prefetch_batches * batches_at_once(train.batch_size),
+        prefetch_batches=train.prefetch_batches * at_once,
         staleness=staleness,
         passes=train.passes,
         stops_early=can_stop and is_finite and train.delay is None,
@@ -103,6 +105,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         logs=retrieval_logs(plan.examples.features),
         compensates=train.compensates,
         batch_size=train.batch_size,
+        shrinks_batches=train.active_workers == "all",
         max_drift_s=train.max_drift_s,
         max_wait_s=train.max_wait_s,
         make_recommender=_make_recommender(plan),

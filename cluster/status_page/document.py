@@ -47,6 +47,8 @@ def document(
         "repeated": job.repeated,
         "catalog_updates": job.catalog_updates,
         **WorkerSkew.of(status.shards)._asdict(),
+        "active_workers": status.active_workers,
+        "idle_workers_reason": status.idle_workers_reason,
         "wanted": asdict(job.wanted),
         "shards": [
             {

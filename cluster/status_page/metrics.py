@@ -198,6 +198,7 @@ def _training(job: JobSnapshot) -> Iterator[Metric]:
         "Batches dropped because their gradient was not finite.",
         _one(job.batches_dropped),
     )
+    yield _gauge("workers_active", "Workers that own partitions.", _one(status.active_workers))
     skew = WorkerSkew.of(status.shards)
     yield _gauge(
         "training_gradient_delay_batches",

@@ -51,9 +51,9 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import Prepared
 
 _US = 1_000_000
-# The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With several workers
-# it is larger, because their batches must start small, and the shards count offsets to tell how young a model is.
-_PADDING, _PADDING_IF_ALIGNED = 1 / 256, 1 / 4
+# The size in a batch of an offset that a Kafka message reserves but does not use (ADR 0103). With active_workers: all
+# it is larger, because batches must start small, and the shards count offsets to tell how young a model is.
+_PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 
 def open_stream(
@@ -163,7 +163,8 @@ def _reader(
     batch_size = size_at(0)
     sizes = None if explode is None else Sizes(explode.sizes)
     if _is_padded(plan, stage):
-        padding = _PADDING if windows is None else _PADDING_IF_ALIGNED
+        is_divided = windows is not None and train.active_workers == "all"
+        padding = _PADDING_IF_DIVIDED if is_divided else _PADDING
         sizes = (sizes or Sizes())._replace(of_skipped=padding)
     make: Callable[..., StreamReader] = StreamReader
     # Later passes are not scored, and know every label.

@@ -40,8 +40,8 @@ _COUNTED_EXAMPLES = 512
 _RECOMMENDER_EVENTS = 256
 # A bandit's prior variances take one step per batch.
 _BANDIT_EXAMPLES = 256
-# For layers that train on slates with statistics. Each example changes an older model less.
-_OF_LAYERS = Growth(19, 3)
+# Each example changes an older model less. So the batches of layers double after 2**10 batches, up to 2**12 examples.
+_LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
 _OF_EXAMPLES = Growth(16, 2)
 _LOCAL_ONLY = "per-example updates need one local shard"
@@ -60,17 +60,20 @@ def training_mode(
     grain = _grain(given, [one.optimizer for one in tables if one.name in features.tables])
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    growth = None
+    growth, first = None, batch_size_of(given, recipe)
     if not (settings.train.batch_size or heads_of(job)):
-        is_alone = is_local and settings.train.workers == 1
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
-            growth = _OF_LAYERS if settings.statistics and is_grouped else None
-        elif per_example and is_alone and _ignores_batches(given, features, tables):
+            # Embeddings that train per example stay fresh in a large batch, unless predictions precede it.
+            is_fresh = grain.value == "example" and delay_of(job, given.errors) is None
+            if is_fresh or (settings.statistics and is_grouped):
+                log2 = first.bit_length() - 1
+                growth = Growth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
+        elif per_example and _ignores_batches(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     reason += ", which grows in long streams" if growth else ""
-    size = Decision(batch_size_of(given, recipe), reason, "train.batch_size")
+    size = Decision(first, reason, "train.batch_size")
     return TrainingMode(updates, size, grain.value, growth)
 
 

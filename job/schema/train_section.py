@@ -145,6 +145,12 @@ class TrainSection:
         le=64,
         default=1,
     )
+    active_workers: Literal["auto", "all"] = key(
+        "How many workers train. auto: as many as can train on full batches without harming the model. "
+        "all: every worker, on small and slow batches while the model is young or the stream is sparse.",
+        "all",
+        default="auto",
+    )
     max_drift_s: Duration | None = key(
         "How far a worker may run ahead of the slowest worker, in event time, without having to wait. "
         "Raise it to read files of different days in parallel. Jobs with statistics, histories or a "
@@ -159,3 +165,8 @@ class TrainSection:
         name="max_wait",
         default=MAX_WAIT_S,
     )
+
+    @property
+    def full_batch_size(self) -> int:
+        """The batch size once it has stopped growing."""
+        return self.batch_size << (self.growth.most_doublings if self.growth else 0)

@@ -359,7 +359,7 @@ def _membership(fields: Fields) -> Membership:
         tuple(names.text() for _ in range(names.length)),
         fields.integer(),
         fields.integer(),
-        fields.integer(least=1),
+        fields.optional_integer(),
         fields.optional_integer(),
         fields.integer() / 1_000,
     )

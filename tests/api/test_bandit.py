@@ -146,7 +146,9 @@ def test_several_workers_train_a_model_as_good_as_one(tmp_path):
     )
     errors = []
     for workers in 1, 8:
-        job = trilith.Job(keys | {"train": {"workers": workers, "shards": 2}})
+        job = trilith.Job(
+            keys | {"train": {"workers": workers, "active_workers": "all", "shards": 2}}
+        )
         job.train()
         errors.append(np.mean((job.model.predict(log) - click) ** 2))
     assert errors[1] < 1.05 * errors[0]

@@ -68,7 +68,9 @@ def test_rows_keep_the_file_order_when_training_sorts_and_repeats_it(tmp_path):
 def test_each_file_is_numbered_from_zero_with_several_workers(tmp_path):
     write_log(tmp_path / "logs/day-2.csv", LINES[::2])
     write_log(tmp_path / "logs/day-10.csv", LINES[1::2])
-    rows, found = trained(tmp_path, out="new/out.csv", train={"workers": 2, "batch_size": 16})
+    rows, found = trained(
+        tmp_path, out="new/out.csv", train={"workers": 2, "active_workers": "all", "batch_size": 16}
+    )
     assert rows["partition"] == ["day-2.csv"] * (N // 2) + ["day-10.csv"] * (N // 2)
     assert rows["record"] == [*range(N // 2)] * 2
     assert found["log_loss"] == log_loss(rows["probability"], np.append(LABELS[::2], LABELS[1::2]))

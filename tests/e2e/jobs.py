@@ -20,6 +20,8 @@ _BASE: dict[str, Any] = {
     "train": {"batch_size": 256},
     "serve": {"listen": "127.0.0.1:0", "sync_interval": "50ms"},
 }
+# By default, only one worker would train on a log as short as those of tests.
+ALL_ACTIVE = {"active_workers": "all"}
 # With dropout, a batch norm, a layer norm and a frozen layer.
 TORCH = {
     "kind": "torch",
@@ -37,6 +39,11 @@ def job_text(**changes: Any) -> str:
         serve, dict
     ):  # nobody waits a second for a checkpoint
         merged["store"] = {"checkpoint_every": serve.get("sync_interval"), **store}
+    sizes = [
+        one.get("workers") for one in map(merged.get, ("train", "cluster")) if isinstance(one, dict)
+    ]
+    if any(size not in (None, 1) for size in sizes):
+        merged["train"] = ALL_ACTIVE | (merged["train"] or {})
     return json.dumps({key: value for key, value in merged.items() if value is not None})
 
 

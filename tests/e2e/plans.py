@@ -139,6 +139,7 @@ def plan_of(job: Job) -> Plan:
             prefetch_batches=2,
             standbys=job.standbys,
             workers=job.workers,
+            active_workers="all",
             replay=None if job.replay is None else ReplaySpec(job.replay),
         ),
         serve=ServingConfig(

@@ -87,7 +87,7 @@ def test_a_small_table_keeps_all_passes():
     assert metrics["passes"] == {"made": 4, "reason": "too few new records to stop early"}
 
 
-@pytest.mark.parametrize("train", [{}, {"workers": 2, "shards": 2}])
+@pytest.mark.parametrize("train", [{}, {"workers": 2, "active_workers": "all", "shards": 2}])
 def test_the_last_slates_are_trained_on_once(tmp_path, train):
     progress, _, counts = run(tmp_path, train=train, pairs="auto", slates={"column": "request"})
     slates = np.array([counts[n] for n in range(ROWS)]).reshape(-1, 3)

@@ -106,7 +106,9 @@ def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str
 def test_each_event_is_learned_from_one_side(
     tmp_path: Path, stages: dict[str, Any], examples: int
 ) -> None:
-    job = write(tmp_path, stages={"history": PAST, **stages}, train={"workers": 2})
+    job = write(
+        tmp_path, stages={"history": PAST, **stages}, train={"workers": 2, "active_workers": "all"}
+    )
     progress, positions, said = learned(job)
     assert progress.examples == examples
     assert progress.finished

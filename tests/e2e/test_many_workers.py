@@ -7,10 +7,13 @@ import threading
 import numpy as np
 import pytest
 
+from tests.conditions import until
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
 from tests.worker.counted import FIRST_S, Page, Stream
 from trilith.base.clock import SystemClock
+from trilith.cluster.coordinator import parallelism
+from trilith.cluster.fleet.local import local_fleet
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job import load_job, parse_job
@@ -100,6 +103,38 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
     samples = {one.name: one.samples for one in JobMetrics(lambda: snapshot).collect()}
     assert samples["trilith_training_event_time_spread_seconds"][0].value > 0
     assert len(samples["trilith_training_gradient_delay_batches"]) == 1
+
+
+@pytest.mark.system
+def test_workers_join_as_the_model_ages_and_train_on_each_example_once(monkeypatch):
+    monkeypatch.setattr(parallelism, "_MOST_BATCHES", 4)
+    monkeypatch.setattr(parallelism, "MAX_DRIFT_S", 3_600.0)
+    monkeypatch.setattr(local_fleet, "available_cpus", lambda: 2)
+    stream, seconds = shared_user([600, 600, 600], "impression")
+    plan = stream.plan(64, workers=4, shards=2, active_workers="auto")
+    inputs, trainers, notes = Inputs(plan), [], []
+
+    def on_batch(*arguments):
+        inputs(*arguments)
+        trainers.append(threading.current_thread().name)
+        if len(trainers) == 26:  # by now, the worker has reported over eight batches
+            until(lambda: run.coordinator.job.ownership.active.workers == 2, "a second worker")
+
+    warm_up(plan)
+    with LocalRun(
+        plan, clock=SystemClock(), serve=False, on_batch=on_batch, notify=notes.append
+    ) as run:
+        progress, status = run.run(), run.job.snapshot().status
+    assert progress.examples == len(inputs.counts) == 2 * len(seconds)
+    inputs.check_none_is_from_the_future(seconds)
+    assert (len(set(trainers[:8])), len(set(trainers))) == (1, 2)
+    assert (
+        "active workers: 1 of 4 (the model is young; more workers start at 512 examples)" in notes
+    )
+    assert (status.active_workers, status.idle_workers_reason) == (
+        2,
+        "this process can use 2 CPU(s)",
+    )
 
 
 @pytest.mark.system

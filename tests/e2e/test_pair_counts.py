@@ -82,7 +82,9 @@ def test_several_workers_share_the_counts(tmp_path):
     for at in range(2):
         (tmp_path / f"part{at}.jsonl").write_text("".join(f"{json.dumps(x)}\n" for x in LOG[at::2]))
     source = {"format": "jsonl", "path": "part*.jsonl"}
-    trilith.Job(job := paired_job(tmp_path, source=source, train={"workers": 2})).train()
+    trilith.Job(
+        job := paired_job(tmp_path, source=source, train={"workers": 2, "active_workers": "all"})
+    ).train()
     assert mean_error(job) < 0.2
 
 

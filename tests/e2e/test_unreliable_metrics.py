@@ -27,7 +27,7 @@ def verdict_of(plan):
     "sections",
     [
         WITH_STATE,
-        {"train": {"workers": 2, "metrics": {"group_by": ["item_id"]}}},
+        {"train": {"workers": 2, "active_workers": "all", "metrics": {"group_by": ["item_id"]}}},
         {"store": {"url": "kept"}},
         {"label": {"column": "click", "delay": "1m"}},
     ],

@@ -67,7 +67,7 @@ def write_staged_job(folder: Path, seed: int, *, records: int, passes: int = 1) 
         "passes": passes,
     }
     job["source"]["path"] = str(present / "*.jsonl")
-    job["train"]["workers"] = 2
+    job["train"] |= {"workers": 2, "active_workers": "all"}
     file = folder / "job.yaml"
     file.write_text(json.dumps(job))
     return StagedJob(file, counts, FIRST_TS_S + until)

@@ -62,7 +62,7 @@ def test_the_number_of_workers_may_change_at_each_kill(tmp_path: Path) -> None:
         for workers in (2, 4, 4, 1, 3):
             time.sleep(rng.uniform(0.5, 4.0))
             job = json.loads(loop.job.read_text())
-            job["train"] = {**job.get("train", {}), "workers": workers}
+            job["train"] = {**job.get("train", {}), "workers": workers, "active_workers": "all"}
             loop.job.write_text(json.dumps(job))
             loop.begin_again()
         time.sleep(2.0)

@@ -1,4 +1,4 @@
-"""The default batch size grows only if that changes no prediction, or for layers that train on slates."""
+"""The default batch size grows only if that changes no prediction, or for the layers of an older model."""
 
 import numpy as np
 import pytest
@@ -38,12 +38,10 @@ def test_batches_of_ids_grow_to_four_times_their_size(model):
         {"train": {"batch_size": 1_024}},
         {"train": {"grain": "batch"}},
         {"train": {"shards": 2}, "tables": {"default": {"optimizer": {"kind": "ftrl"}}}},
-        {"train": {"workers": 2}},
         {"train": {"replay": 0.1}},
         {"train": SLATES},
-        {"spread": ProcessCounts(), "store": {"url": "s3://bucket/store"}},
-        {"model": {"kind": "deepfm"}},
-        {"model": {"kind": "deepfm"}, "statistics": "auto"},
+        {"model": {"kind": "dcn"}},
+        {"model": {"kind": "deepfm"}, "train": {"grain": "batch"}},
         {"statistics": "auto"},
         {"calibration": {}},
         {"features": [USER, {"name": "price", "kind": "numeric", "column": "item_id"}]},
@@ -55,6 +53,12 @@ def test_batches_of_ids_grow_to_four_times_their_size(model):
 )
 def test_batches_are_fixed_if_their_size_affects_predictions(changes):
     assert len(set(sizes_of(plan_of(**changes)))) == 1
+
+
+@pytest.mark.parametrize("spread", [None, ProcessCounts(workers=2)])
+def test_batches_of_deepfm_double_after_a_thousand_batches(spread):
+    plan = plan_of(spread, model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})
+    assert sizes_of(plan) == [64, 64, 128, 256, 4_096]
 
 
 def test_batches_of_layers_with_statistics_and_slates_grow_later():

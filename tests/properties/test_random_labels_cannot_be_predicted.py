@@ -87,7 +87,7 @@ def job_of(case, folder):
         "event_time": {"column": "ts", "unit": "s"},
         "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")],
         "model": model,
-        "train": {**train, "workers": case.workers},
+        "train": {**train, "workers": case.workers, "active_workers": "all"},
         "negatives": {"keep": case.keep},
         "admin": "off",
         "status_page": "off",

@@ -21,6 +21,7 @@ from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
@@ -54,6 +55,7 @@ class Setup:
     """The size and settings of a simulated job. The limits are low, so that short runs reach them.
 
     is_local: whether it behaves like the fleet in one process, whose workers are nudged and stop at checkpoints.
+    active_limits: the limits on active workers, for two seconds each. The last one stays.
     """
 
     shards: int = 2
@@ -71,6 +73,7 @@ class Setup:
     compact_after_blocks: int = 300
     log_blocks: int = 600
     is_local: bool = False
+    active_limits: tuple[int, ...] = ()
 
 
 class Instance:
@@ -243,7 +246,7 @@ class Cluster:
         self, *, successor: bool, is_current: Callable[[], bool] | None = None, **plan_changes: Any
     ) -> Coordinator:
         """Build a coordinator in the calling process, without starting it."""
-        return Coordinator(
+        coordinator = Coordinator(
             replace(self.plan, **plan_changes),
             Fleet(self),
             clock=self.scheduler,
@@ -253,6 +256,14 @@ class Cluster:
             is_replaced=not self.setup.is_local,
             is_current=is_current,
         )
+        if self.setup.active_limits:
+            coordinator.job.ownership._parallelism.limit = self._active_limit
+        return coordinator
+
+    def _active_limit(self, workers: int) -> WorkerLimit:
+        limits = self.setup.active_limits
+        step = min(int(self.scheduler.monotonic_s() / 2), len(limits) - 1)
+        return WorkerLimit(min(workers, limits[step]), "simulated")
 
     def _run_coordinator(self, instance: Instance) -> None:
         """Start the job or take it over, and retry until that succeeds."""
@@ -349,6 +360,7 @@ class Fleet:
         self._process = cluster.scheduler.current.process
         self._seen = cluster.changes
         self.workers, self.replicas = cluster.size
+        self.shared_cpus = None
         self.stops_at_checkpoints = cluster.setup.is_local
 
     def instances(self, shard: int) -> list[Instance]:

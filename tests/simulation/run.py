@@ -82,6 +82,7 @@ def _setup(draw: random.Random) -> Setup:
         compact_after_blocks=draw.choice([2, 300]),
         log_blocks=draw.choice([2, 600]),
         is_local=is_local,
+        active_limits=tuple(draw.choices([1, 2, 4], k=draw.choice([0, 12]))),
     )
 
 

@@ -132,7 +132,9 @@ def plan_for(
         make_model=lambda: build_model("counting", _FEATURES.layout, {}),
         shards=specs_for(shards),
         make_shards=specs_for,
-        train=TrainSection(batch_size=batch_size, metrics=_METRICS, max_jump_s=None),
+        train=TrainSection(
+            batch_size=batch_size, metrics=_METRICS, max_jump_s=None, active_workers="all"
+        ),
         serve=ServingConfig(replicas=2, sync_interval_s=sync_interval_s),
         store=store,
     )

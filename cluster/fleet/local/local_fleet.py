@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from trilith.base.errors import ShardUnavailableError, SpecError
+from trilith.base.machine import available_cpus
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -185,6 +186,10 @@ class LocalFleet:
     @property
     def replicas(self) -> int:
         return self._replica_count
+
+    @property
+    def shared_cpus(self) -> int:
+        return available_cpus()
 
     @property
     def stops_at_checkpoints(self) -> bool:

@@ -332,7 +332,6 @@ class CoordinatorActor:
             coordinator.abandon()
             coordinator.job.store.close()
             raise
-        self._report_idle()
         ports.release("admin")
         running.start_admin()  # 4
         running.begin()
@@ -363,14 +362,6 @@ class CoordinatorActor:
             if self._clock.monotonic_s() >= until_s:
                 why = missing[0].fault or f"no response in {limit_s:g} s"
                 raise ProcessStartError(missing[0].name, why)
-
-    def _report_idle(self) -> None:
-        workers, partitions = self._fleet.workers, len(self._plan.source.partitions())
-        if workers > partitions:
-            self._notify(
-                f"the job has {workers} workers for {partitions} stream partition(s), so "
-                f"{workers - partitions} of them stay idle as spares"
-            )
 
     def _look_at_tables(self, running: RunningJob) -> None:
         while not self._ended.wait(_POLL_S):

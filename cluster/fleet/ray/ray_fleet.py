@@ -280,6 +280,10 @@ class RayFleet:
         return len(self._replicas)
 
     @property
+    def shared_cpus(self) -> None:
+        return None
+
+    @property
     def stops_at_checkpoints(self) -> bool:
         return False
 

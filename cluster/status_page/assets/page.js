@@ -285,6 +285,7 @@
     }
     fact("Rows", whole(sum("rows")), `+${short(sum("rows_admitted"))} −${short(sum("rows_expired") + sum("rows_evicted"))}`);
     if (job.event_ts_us) fact("Event time", `${day(job.event_ts_us / 1e6, true)}, ${clock(job.event_ts_us / 1e6, true, true)}`, "UTC");
+    if (job.wanted.workers > 1) fact("Active workers", `${job.active_workers} of ${job.wanted.workers}`, job.idle_workers_reason);
     if (job.gradient_delay >= 0.05) fact("Gradient delay", job.gradient_delay.toFixed(1), "batches");
     if (job.event_time_spread_s >= 1) fact("Event-time spread", seconds(Math.round(job.event_time_spread_s)), "between workers");
     const served = job.metrics.served_share;

@@ -54,6 +54,7 @@ def write_job(folder: Path, *, rest_s: float = 0.0, **sections: Any) -> Path:
             {"name": "item", "kind": "categorical", "slot": ITEM_SLOT, "column": "item_id"},
         ],
         "model": {"kind": "counting"},
+        "train": {"active_workers": "all"},
         "serve": {"listen": "127.0.0.1:0", "sync_interval": "200ms"},
         "store": {"url": "kept", "checkpoint_every": "500ms", "keep": {"checkpoints": 20}},
         **sections,

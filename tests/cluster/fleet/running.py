@@ -96,7 +96,13 @@ class RunningCounts:
 @contextmanager
 def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
     """On the local fleet."""
-    train = {"batch_size": 64, "shards": SHARDS, "standbys": 1, "workers": 2}
+    train = {
+        "batch_size": 64,
+        "shards": SHARDS,
+        "standbys": 1,
+        "workers": 2,
+        "active_workers": "all",
+    }
     plan = resolve(load_job(write_job(folder, rest_s=REST_S, train=train, **sections)))
     encoded: list[str] = []
     stop = threading.Event()
@@ -130,7 +136,7 @@ def on_a_cluster(folder: Path, cluster: Cluster, **sections: Any) -> Iterator[Ru
     file = write_job(
         folder,
         rest_s=REST_S,
-        train={"batch_size": 64},
+        train={"batch_size": 64, "active_workers": "all"},
         admin={"listen": admin},
         cluster=spread,
         **sections,

@@ -43,7 +43,10 @@ def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_pat
     stages = {"history": LOG, "until": MIDDLE}
     text, said = (
         JobText.read(
-            job(again, stages=stages, **COUNTING), spread=ProcessCounts(shards=2, workers=2)
+            job(
+                again, stages=stages, train={"batch_size": 32, "active_workers": "all"}, **COUNTING
+            ),
+            spread=ProcessCounts(shards=2, workers=2),
         ),
         list[str](),
     )

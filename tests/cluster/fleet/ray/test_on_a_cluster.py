@@ -362,7 +362,7 @@ def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, t
         "statistics": "auto",
         "model": {"kind": "deepfm"},
     }
-    job = small(tmp_path, ProcessCounts(shards=2, workers=2), **sections, cluster={})
+    job = small(tmp_path, ProcessCounts(shards=2, workers=2), **sections, cluster={"workers": 2})
     plan = resolve(load_job(job.file), store=str(tmp_path / "here"))
     with LocalRun(plan, clock=SystemClock(), serve=False) as here:
         expected = here.run()

@@ -1,0 +1,63 @@
+"""The number of active workers follows the model's age and the stream's density."""
+
+import pytest
+
+from trilith.cluster.coordinator.parallelism import Parallelism
+from trilith.job.schema.train_section import TrainSection
+
+BATCH, AGE = 1_024, 262_144
+
+
+class Training:
+    def __init__(self, examples=100 * AGE, cpus=None, **train):
+        self.parallelism = Parallelism(TrainSection(**{"batch_size": BATCH, **train}), cpus)
+        self.examples, self.time_us = examples, 10**15
+        self.parallelism.observe(self.examples, self.time_us)
+
+    def active_after(self, *batches_per_minute):
+        found = []
+        for density in batches_per_minute:
+            self.examples += 20 * BATCH
+            self.time_us += round(20 * 60e6 / density)
+            self.parallelism.observe(self.examples, self.time_us)
+            found.append(self.parallelism.limit(8).workers)
+        return found
+
+
+@pytest.mark.parametrize(("batch_size", "age"), [(8, 8_192), (BATCH, AGE), (65_536, 1 << 22)])
+def test_workers_double_as_the_model_ages(batch_size, age):
+    ages = [0, 2 * age - 1, 2 * age, 4 * age, 6 * age - 1, 6 * age]
+    limits = [Training(examples, batch_size=batch_size).parallelism.limit(6) for examples in ages]
+    assert [one.workers for one in limits] == [1, 1, 2, 4, 4, 6]
+    assert limits[3].reason == f"the model is young; more workers start at {6 * age:,} examples"
+    assert not limits[-1].reason
+
+
+def test_a_sparse_stream_has_one_worker_per_batch_in_a_minute():
+    training = Training()
+    assert training.active_after(2.5) == [2]
+    assert "sparse" in training.parallelism.limit(8).reason
+    assert Training(max_drift_s=600.0).active_after(2.5) == [8]
+
+
+def test_only_a_lasting_change_of_density_changes_the_workers():
+    assert Training().active_after(50, 1, 1, 50, 1, 1, 1, 50, 50, 50) == [8] * 6 + [1] * 3 + [8]
+
+
+@pytest.mark.parametrize(("passes", "active"), [(1, 8), (2, 1)])
+def test_a_constant_event_time_is_dense_unless_it_may_be_a_later_pass(passes, active):
+    assert Training(passes=passes).active_after(1, *[float("inf")] * 3)[-1] == active
+
+
+def test_a_rollback_makes_the_model_young_again():
+    training = Training()
+    training.examples, training.time_us = 2 * AGE, 10**14
+    assert training.active_after(50, 50) == [2, 2]
+
+
+def test_threads_are_limited_to_the_cpus():
+    assert Training(cpus=3).parallelism.limit(8) == (3, "this process can use 3 CPU(s)")
+
+
+def test_all_workers_are_active_on_request():
+    assert Training(0, cpus=1, active_workers="all").active_after(0.1) == [8]
