@@ -6,6 +6,8 @@
 Fields are little-endian. The note and body are padded to multiples of 8, so Arrow reads a body in place. Each
 frame records how many bytes of its segment were durable when it was written. An invalid frame is corrupt if a
 later frame records it as durable, and is otherwise an incomplete write left by a crash.
+
+In version 2, the body is compressed: original bytes u32 | compressed bytes u32 | Zstandard data.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 MAGIC = b"TLog"
-VERSION = 1
+_UNCOMPRESSED, VERSION = 1, 2
+_SIZES = struct.Struct("<II")
+# A smaller body saves too little to be worth compressing.
+_LEAST_COMPRESSED_BYTES = 512
 _HEADER = struct.Struct("<4sBBHIIQQQqQ")
 _CHECKSUM = struct.Struct("<Q")
 HEADER_BYTES = _HEADER.size + _CHECKSUM.size
@@ -63,7 +68,16 @@ class Frame:
     written_us: int
     schema_at: int
     note: memoryview
-    body: memoryview
+    stored: memoryview
+    version: int
+
+    @property
+    def body(self) -> memoryview:
+        """The body, which is decompressed on each access."""
+        if self.version == _UNCOMPRESSED:
+            return self.stored
+        original, size = _SIZES.unpack_from(self.stored)
+        return memoryview(pa.decompress(self.stored[_SIZES.size :][:size], original, "zstd"))
 
     @property
     def end(self) -> int:
@@ -82,10 +96,15 @@ def encode_frame(
     body: bytes | memoryview = b"",
 ) -> bytes:
     """Serialize one entry of an event log segment. See Frame for the arguments."""
+    version = _UNCOMPRESSED
+    if len(body) >= _LEAST_COMPRESSED_BYTES:
+        packed = pa.Codec("zstd", 1).compress(body, asbytes=True)
+        if _SIZES.size + len(packed) < len(body):
+            version, body = VERSION, _SIZES.pack(len(body), len(packed)) + packed
     content = [note, bytes(-len(note) % ALIGNMENT), body, bytes(-len(body) % ALIGNMENT)]
     header = _HEADER.pack(
         MAGIC,
-        VERSION,
+        version,
         kind,
         0,
         records,
@@ -142,7 +161,7 @@ def _size(block: memoryview, at: int, file: str, position: int) -> int:
     magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, at)
     if magic != MAGIC:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
-    if version != VERSION:
+    if version > VERSION:
         raise NewerSegmentError(
             file, position, f"format {version} is newer than format {VERSION}; upgrade Trilith"
         )
@@ -158,7 +177,7 @@ def _decode(data: memoryview, file: str, position: int) -> Frame:
     (said,) = _CHECKSUM.unpack_from(data, _HEADER.size)
     if _checksum(header, content) != said:
         raise CorruptSegmentError(file, position, "the checksum is wrong")
-    _, _, kind, _, records, note_bytes, size, *places = _HEADER.unpack(header)
+    _, version, kind, _, records, note_bytes, size, *places = _HEADER.unpack(header)
     offset, durable, written_us, schema_at = places
     body_at = note_bytes + -note_bytes % ALIGNMENT
     return Frame(
@@ -172,6 +191,7 @@ def _decode(data: memoryview, file: str, position: int) -> Frame:
         schema_at,
         content[:note_bytes],
         content[body_at:],
+        version,
     )
 
 

@@ -6,6 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from tests.ingest.log.logs import numbered, read, writer
@@ -107,7 +108,7 @@ def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
     data[4] = 9
     path = segments(tmp_path)[0].path
     path.write_bytes(data)
-    with pytest.raises(NewerSegmentError, match="format 9 is newer than format 1"):
+    with pytest.raises(NewerSegmentError, match="format 9 is newer than format 2"):
         writer(tmp_path)
     assert path.read_bytes() == data
 
@@ -115,10 +116,26 @@ def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
 def test_an_index_that_makes_no_sense_is_not_believed(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings()) as log:
         for n in range(0, 100_000, 10_000):
-            log.append(numbered(n, 10_000))
+            noise = pa.array(np.random.default_rng(n).random((10_000, 2)).tolist())
+            log.append(numbered(n, 10_000).append_column("incompressible", noise))
     index = segments(tmp_path)[0].index
     good = index.read_bytes()
     assert len(good) >= 3 * 16
     for content in (b"", good[:20], os.urandom(160), np.arange(20, dtype="<u8").tobytes()):
         index.write_bytes(content)
         assert read(tmp_path, 77_777) == list(range(77_777, 100_000))
+
+
+def test_compressed_frames_are_read_among_others_and_their_damage_is_found(tmp_path: Path) -> None:
+    large = numbered(1, 5_000)
+    with writer(tmp_path, LogSettings()) as log:
+        for records in (numbered(0), large, numbered(5_001)):
+            log.append(records)
+    assert read(tmp_path) == list(range(5_002))
+    path = segments(tmp_path)[0].path
+    data = bytearray(path.read_bytes())
+    assert len(data) < large.nbytes / 3
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(CorruptSegmentError, match="checksum"):
+        read(tmp_path)

@@ -289,7 +289,7 @@ def test_reading_from_an_offset_reads_only_what_is_near(tmp_path: Path) -> None:
     cursor = LogCursor(reader, 155_000)
     [segment] = segments(tmp_path)
     damaged = bytearray(segment.path.read_bytes())
-    damaged[1_000_000] ^= 1  # nobody looks there
+    damaged[len(damaged) // 5] ^= 1  # nobody looks there
     segment.path.write_bytes(damaged)
     offset, records = next(cursor.batches(reader.watermark()))
     assert (offset, records["n"][0].as_py()) == (155_000, 155_000)
