@@ -23,6 +23,7 @@ from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
+from trilith.ps.delay import warm_up_compensation
 from trilith.ps.optimizers.stacking import warm_up_stacking
 from trilith.ps.server.warmup import synthetic_fids
 from trilith.ps.shard import Shard
@@ -78,6 +79,7 @@ def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
         (serves, partial(_warm_up_predictions, plan, specs)),
         (holds_shards and plan.store is not None, partial(_warm_up_store, specs[0])),
         (reads, partial(_extract_first_rows, plan)),
+        (reads and (duty == "worker" or plan.train.workers > 1), warm_up_compensation),
         (serves or ranks_all_items, partial(_warm_up_replica_tables, specs[0])),
         (
             reads and (metrics.has_labels or bool(metrics.impressions)),

@@ -75,7 +75,8 @@ class _PullOfAll:
                 route = self.routes[table]
                 if table not in rows:
                     rows[table] = np.empty((len(route.fids), found.shape[1]), dtype=np.float32)
-                rows[table][route.order[route.of(number)]] = found
+                whole = f"V{found.itemsize * found.shape[1]}"  # a row copies faster as one element
+                rows[table].view(whole).put(route.order[route.of(number)], found.view(whole))
             dense |= pulled.dense
         versions = tuple(version for pulled in collected for version in pulled.versions)
         return Pulled({table: rows[table] for table in self.routes}, self.joined(dense), versions)

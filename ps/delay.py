@@ -13,34 +13,34 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.messages import RowGradients
+from trilith.ps.state.kernels.delay import compensate, project
+from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
-# The curvature of the logistic loss is at most this for each example.
-_MOST_CURVATURE = np.float32(0.25)
-# The estimate is rough for a large move, so the correction may at most reverse a gradient or double it.
-_LEAST_FACTOR, _MOST_FACTOR = np.float32(-1.0), np.float32(2.0)
-
 
 def projections(grads: F32, rows: F32) -> F32:
     """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
-    found: F32 = np.einsum("ij,ij->i", grads, rows)
+    found, flat = np.empty(len(grads), np.float32), for_kernel(rows).reshape(grads.size)
+    project(for_kernel(grads).ravel(), flat, grads.shape[1], found)
     return found
 
 
 def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
     """Correct stale gradients for the change in their embeddings since the worker read them.
 
+    rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
     fields: The number of embeddings per example. All are assumed to have shifted the logit equally.
     """
-    if gradients.projections is None:
+    if (pulled := gradients.projections) is None:
         return gradients
-    grads, counts = gradients.grads, gradients.counts
-    with np.errstate(all="ignore"):
-        moved = projections(grads, rows) - gradients.projections
-        # If all errors have one sign, the squared gradient overestimates the curvature.
-        share = np.minimum(_MOST_CURVATURE * counts.astype(np.float32) / grads[:, 0] ** 2, 1)
-        factors = np.nan_to_num(1 + np.float32(fields) * share * moved, nan=1.0)
-    factors = np.clip(factors, _LEAST_FACTOR, _MOST_FACTOR)
-    return RowGradients(gradients.fids, grads * factors[:, None], counts)
+    grads, counts, flat = for_kernel(gradients.grads), for_kernel(gradients.counts), rows.ravel()
+    compensate(grads.ravel(), flat, rows.shape[1], counts, for_kernel(pulled), fields)
+    return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
+
+
+def warm_up_compensation() -> None:
+    """Compile or load the kernels."""
+    rows, counts = np.ones((1, 1), np.float32), np.ones(1, np.uint32)
+    compensate(rows[0], rows[0], 1, counts, projections(rows, rows), 1)

@@ -93,7 +93,7 @@ class ExampleShard(ShardHandle, Protocol):
 
 @runtime_checkable
 class BundlingShard(Protocol):
-    """A remote shard that may delay the pushes after hold() until the next pull or flush()."""
+    """A remote shard that may delay the requests after hold() until flush(), or until one is awaited."""
 
     def hold(self) -> None: ...
 

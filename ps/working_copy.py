@@ -51,17 +51,17 @@ class WorkingCopy:
         Examples without an origin come from the job's only worker, so all retentions are 0.
         """
         table, at, now_s = self.table, self.table.rows.layout, examples.event_ts_us // 1_000_000
-        columns = slice(at.weights_at, at.state_at + at.state_width)
+        columns = range(at.weights_at, at.state_at + at.state_width)
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
             self._dense.words(name)[:] = words
         if examples.origin or examples.fids.size < counts.sum():
             keep_embeddings(table, fids, now_s)  # training creates no rows for attention fields
-        before = table.pull_with_state(fids)[:, columns] if examples.origin else None
+        before = table.pull_with_state(fids, columns) if examples.origin else None
         core = replace(examples, statistics={}, observed=None)
         predictions = learn_checked(table, self._dense, core, now_s=now_s, salt=0, version=0)
-        rows, retentions = table.pull_with_state(fids)[:, columns], np.zeros(len(fids), np.float32)
+        rows, retentions = table.pull_with_state(fids, columns), np.zeros(len(fids), np.float32)
         trained = {name: self._dense.words(name) for name in names}
         kept = {name: np.zeros_like(words) for name, words in trained.items()}
         if before is not None and len(predictions):
@@ -71,7 +71,7 @@ class WorkingCopy:
             surviving = 1 / (1 + rate * counts * variances[:, 0])
             # A retention of at most trained / pulled keeps variances and gains positive.
             retentions[:] = np.fmin(surviving, (rows[:, at.width :: 2] / variances).min(axis=1))
-            rows = rows - retentions[:, None] * before
+            rows -= retentions[:, None] * before
             kept[GAINS][2::2] = np.minimum(gains / (1 + pulled[GAINS][2::2]), 1)
         updates = {
             **examples.statistics,

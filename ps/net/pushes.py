@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import dataclass
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import grpc
 
@@ -27,17 +27,18 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class PendingRequest(NamedTuple, Generic[T]):
+@dataclass(slots=True)
+class PendingRequest(Generic[T]):
     """A queued or sent request, with a deadline on the monotonic clock."""
 
     stream: RequestStream
     decode: Callable[[memoryview], T]
-    response: Future[T]
     deadline_s: float
+    outcome: T | PsError | None = None
 
     def result(self) -> T:
         """Wait for the response. Raises the shard's error, or ShardUnavailableError."""
-        return self.stream.wait_for(self.response, self.deadline_s)
+        return self.stream.wait_for(self)
 
 
 class RequestStream:
@@ -59,6 +60,8 @@ class RequestStream:
         self._heard = heard
         self._clock = clock
         self._changing = threading.Lock()
+        self._changed = threading.Condition(self._changing)
+        self._arrived: deque[bytes] = deque()
         self._pending: deque[PendingRequest[Any]] = deque()
         self._unsent: list[bytes] = []
         self._is_in_flight = False
@@ -79,13 +82,13 @@ class RequestStream:
         self, request: bytes, decode: Callable[[memoryview], T], deadline_s: float
     ) -> PendingRequest[T]:
         """Queue a request for the next flush()."""
-        pending = PendingRequest(self, decode, Future(), deadline_s)
+        pending = PendingRequest(self, decode, deadline_s)
         with self._changing:
             if self._error is None:
                 self._pending.append(pending)
                 self._unsent.append(request)
             else:
-                pending.response.set_exception(self._error)
+                pending.outcome = self._error
         return pending
 
     def flush(self) -> None:
@@ -99,21 +102,41 @@ class RequestStream:
         else:
             self._requests.put(b"".join(requests))
 
-    def wait_for(self, response: Future[T], deadline_s: float) -> T:
-        """Wait for a response. A timeout ends the whole stream."""
+    def wait_for(self, request: PendingRequest[T]) -> T:
+        """Send a request if it is still queued, and wait for its response. A timeout ends the whole stream."""
+        while request.outcome is None:
+            self.flush()
+            left_s = request.deadline_s - self._clock.monotonic_s()
+            with self._changing:
+                is_in_time = any((self._arrived, request.outcome)) or self._changed.wait(left_s)
+                self._decode()
+            if self._error or not is_in_time:
+                self.end(self._error or self._named(None))
+        if isinstance(request.outcome, PsError):
+            raise request.outcome
+        return request.outcome
+
+    def _decode(self) -> None:
+        """Decode the responses that have arrived, up to the first error. The caller holds the lock."""
         try:
-            return response.result(max(0.0, deadline_s - self._clock.monotonic_s()))
-        except TimeoutError:
-            self.end(self._named(None))
-        return response.result()
+            while self._arrived and self._error is None:
+                for response in split_messages(self._arrived.popleft()):
+                    if not self._pending:
+                        raise CorruptMessageError("the shard sent more responses than requests")
+                    self._pending[0].outcome = self._pending[0].decode(response)
+                    self._pending.popleft()
+        except PsError as error:
+            self._error = error
 
     def end(self, error: PsError) -> None:
         """End the stream and fail its pending requests, which may have taken effect anyway. Idempotent."""
         with self._changing:
+            self._decode()
             self._error = self._error or error
             self._unsent.clear()
             while self._pending:
-                self._pending.popleft().response.set_exception(error)
+                self._pending.popleft().outcome = self._error
+            self._changed.notify_all()
         self._requests.put(None)
         self._call.cancel()
 
@@ -129,17 +152,10 @@ class RequestStream:
             self._call.add_done_callback(self._fail)
             return
         self._heard()
-        try:
-            with self._changing:
-                for response in split_messages(responses):
-                    if not self._pending:
-                        raise CorruptMessageError("the shard sent more responses than requests")
-                    oldest = self._pending[0]
-                    oldest.response.set_result(oldest.decode(response))
-                    self._pending.popleft()
-                self._is_in_flight = False
-        except PsError as error:
-            self.end(error)
+        with self._changing:
+            self._arrived.append(responses)
+            self._is_in_flight = False
+            self._changed.notify_all()
         self.flush()
 
     def _call_ended(self, call: grpc.RpcError) -> None:
@@ -148,5 +164,6 @@ class RequestStream:
             self._fail(call)
 
     def _fail(self, call: grpc.RpcError) -> None:
-        if not self.has_ended:
-            self.end(self._named(call))
+        with self._changing:
+            self._decode()  # a rejection ends the call, but does not make the shard unavailable
+        self.end(self._error or self._named(call))

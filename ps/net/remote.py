@@ -100,7 +100,6 @@ class RemoteShard(ShardHandle):
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[Pulled]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.pull_request(self._requested, fids, dense=dense)
-        self._is_holding = False
         return self._send("training" if dense else "rows", request, messages.read_pulled_response)
 
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:

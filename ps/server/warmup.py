@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
+from trilith.ps.delay import warm_up_compensation
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.shard import Shard
@@ -43,6 +44,7 @@ def _warm_up(spec: ShardSpec) -> None:
         blocks.append(leader.seal(sealed_us=0))
         standby.apply(blocks[-1])
     merge_blocks(blocks)
+    warm_up_compensation()
     late.apply(leader.export(sealed_us=0))
     late.expire(now_s=0, budget_rows=1)
     late.mark_changed(fids, present=standby)

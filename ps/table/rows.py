@@ -208,7 +208,7 @@ class TableRows:
             part.fill(0)
         self.arrays.counters[[index.LIVE, index.NEXT_ROW, index.STASHED, index.REMOVED]] = 0
         self.arrays.counters[index.FREE_HEAD] = -1
-        self.reserve_rows(len(fids))
+        self.reserve_rows(3 * len(fids))  # inserts and lookups are faster in a sparse index
         found = rows[:, self.layout.state_at].nonzero()[0]  # a Kalman variance is never 0
         seen_s = rows[found, self.layout.last_seen_at].view(np.uint32)
         whole = self.layout._replace(weights_at=0, width=self.layout.stride)

@@ -121,12 +121,12 @@ class Table:
         )
         return out, int(missing)
 
-    def pull_with_state(self, fids: U64) -> F32:
-        """Return whole rows as ps.kernels.layout describes them, float32[n, stride]. Missing rows are zeros."""
-        rows, stride = self._rows, self._rows.layout.stride
-        layout = rows.layout._replace(weights_at=0, width=stride)
-        policies = rows.policies._replace(leading_zeros=stride)
-        out = np.empty((fids.size, stride), np.float32)
+    def pull_with_state(self, fids: U64, columns: range | None = None) -> F32:
+        """Return whole rows as ps.kernels.layout describes them, or adjacent columns. Missing rows are zeros."""
+        rows, columns = self._rows, columns or range(self._rows.layout.stride)
+        layout = rows.layout._replace(weights_at=columns.start, width=len(columns))
+        policies = rows.policies._replace(leading_zeros=layout.width)
+        out = np.empty((fids.size, layout.width), np.float32)
         pull.pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
         return out
 
@@ -181,7 +181,7 @@ class Table:
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
         if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
-            merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room)
+            merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room, *scratch())
         elif (missing := self._step(fids, grads, counts, now_s)).size:
             push.push_missing(*given, rows.epoch, missing, missing.size, *room)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected

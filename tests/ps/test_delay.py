@@ -34,6 +34,14 @@ def test_the_correction_is_that_of_the_outer_product_hessian():
     assert compensated(given, pulled, FIELDS).grads.tobytes() == grads.tobytes()
 
 
+def test_the_correction_limits_the_curvature_and_the_factor():
+    grads, counts = np.full((3, 1), 2, np.float32), np.full(3, 4, np.uint32)
+    given = RowGradients(np.arange(3, dtype=np.uint64), grads, counts, np.zeros(3, np.float32))
+    # Four examples have a curvature of at most 1, although the squared gradient is 4.
+    found = compensated(given, np.array([[0.5], [9], [-9]], np.float32), 1)
+    assert found.grads.tolist() == [[2.5], [4], [-2]]
+
+
 @pytest.mark.parametrize("gradient", [0.0, 1e-30, 1e15])
 @pytest.mark.parametrize("move", [-1e30, 1e30])
 def test_the_correction_is_bounded(gradient, move):

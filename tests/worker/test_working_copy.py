@@ -26,9 +26,10 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.store.description import describe
 from trilith.ps.stream import Span
-from trilith.ps.table import SlotPolicy, TableSpec
+from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.worker.example_learners import example_learner
 from trilith.worker.stages import Stages
 from trilith.worker.step import Compensation
@@ -148,6 +149,20 @@ def test_malformed_rows_are_rejected(width, retentions):
     rows = RowGradients(fids, np.ones((1, width), np.float32), counts, retentions)
     with pytest.raises(ShapeError):
         Setup(1).client.push(Push((Span("p", 0, 1),), 0, rows={TABLE + WITH_STATE: rows}))
+
+
+@pytest.mark.parametrize("width", [1, 5, 17])
+def test_merged_rows_equal_the_offset_plus_the_retained_share(width):
+    spec = TableSpec(TABLE, width, Kalman(fields=4), Initializer("normal", 0.05))
+    table, rng = Table(spec), np.random.default_rng(0)
+    for size in (1, 33, 500, 300):
+        fids = rng.permutation(600)[:size].astype(np.uint64)
+        keep_embeddings(table, fids, 0)
+        before = table.pull_with_state(fids, range(2, 2 + width + spec.state_width))
+        offsets, retentions = 1 + rng.random(before.shape, np.float32), rng.random(size, np.float32)
+        table.push(RowGradients(fids, offsets, np.ones(size, np.uint32), retentions), now_s=0)
+        found = [np.append(row.weights, row.state) for row in map(table.inspect, fids)]
+        np.testing.assert_array_equal(found, offsets + retentions[:, None] * before)
 
 
 def test_retentions_change_nothing_if_no_other_worker_pushes():

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, U32, U64, Int
+from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE
+from trilith.ps.kernels.index import ADMITTED, LIVE, thin_out
 from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.lanes import LANES, lanes_of, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
+from trilith.ps.kernels.lookup import GROUP, STAGES, advance
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import admitted_row, create_row
 from trilith.ps.kernels.rows import see
@@ -57,10 +59,19 @@ def merge_rows(
     retentions: F32,
     capacity_rows: Int,
     removed: U64,
+    mixed: U64,
+    found: I64,
 ) -> None:
     """Set each admitted row's weights and optimizer state to offset + retention * current (ADR 0119)."""
-    width = layout.width + layout.state_width
-    for i in range(fids.shape[0]):
+    width, admitted = layout.width + layout.state_width, t.counters[ADMITTED]
+    in_lanes, groups = width // LANES * LANES, (fids.shape[0] + GROUP - 1) // GROUP
+    for i in range((1 - STAGES) * GROUP, fids.shape[0]):
+        if i % GROUP == 0:
+            # The staged lookup only prefetches, because inserts and evictions outdate its results.
+            ahead = i // GROUP + STAGES - 1
+            advance(t, layout.stride, layout.stride, fids, ahead, groups, mixed, found)
+        if i < 0:
+            continue
         fid, count = load(fids, i), np.int64(load(counts, i))
         row = living_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
@@ -70,6 +81,10 @@ def merge_rows(
         if row >= 0:
             see(t, layout, row, now_s, epoch)
             at = row * layout.stride + layout.weights_at
-            for j in range(width):
+            for j in range(0, in_lanes, LANES):
+                lanes = lanes_of(load(retentions, i)) * load_lanes(t.words, at + j)
+                store_lanes(t.words, at + j, load_lanes(offsets, i * width + j) + lanes)
+            for j in range(in_lanes, width):
                 kept = load(retentions, i) * load(t.words, at + j)
                 store(t.words, at + j, load(offsets, i * width + j) + kept)
+    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)

@@ -185,7 +185,7 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
         with connections.connecting([leader]) as (handle,):
             pull = handle.begin_pull(EVERYTHING, dense=True)
             connections.abandon_replaced(RoutingTable((1, 1), (leader,)))
-            assert not pull.response.done()
+            assert pull.outcome is None
             connections.abandon_replaced(RoutingTable((1, 2), (None,)))
             with pytest.raises(ShardUnavailableError, match="closed"):
                 pull.result()
