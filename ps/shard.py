@@ -285,12 +285,14 @@ class Shard:
         return check_weights(self.spec, self._export(sealed_us, with_overdue=True))
 
     def _export(self, sealed_us: int, *, with_overdue: bool) -> Block:
+        tables = sorted(self._tables.items())
+        rows = {name: table.export(with_overdue=with_overdue) for name, table in tables}
+        return replace(self.base_header(sealed_us), tables=rows)
+
+    def base_header(self, sealed_us: int) -> Block:
+        """Return a full snapshot of the shard without its table rows."""
         return replace(
             new_header(self.spec, self._progress, self._tables, sealed_us, base=True),
-            tables={
-                name: self._tables[name].export(with_overdue=with_overdue)
-                for name in sorted(self._tables)
-            },
             dense=self._dense.export(),
             filters=filter_deltas(self._tables, AdmissionFilter.export),
         )

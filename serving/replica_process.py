@@ -16,7 +16,6 @@ from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.multiprocess.sole_process import SoleProcessServer
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.row_store import shared_stores
@@ -132,11 +131,7 @@ class ReplicaProcess:
             None
             if location is None
             else StoredBlocks(
-                location,
-                model=first[0].model,
-                clock=clock,
-                with_state=keeps_evidence(first),
-                buckets=buckets or ALL_BUCKETS,
+                location, model=first[0].model, clock=clock, buckets=buckets or ALL_BUCKETS
             )
             for location in (store, checkpoints)
         )

@@ -20,11 +20,9 @@ from trilith.ps.store.description import describe
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.restore import resliced_dense, taken_over
 from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.ps.store.whole_shard import read_whole_shard
+from trilith.ps.store.whole_shard import read_shard_pieces
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.served_blocks import replica_of
-from trilith.serving.replica.shard_set import owner_of
 from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
@@ -35,7 +33,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.store.location import Location
-    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.rows import BucketRange
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import WeightSource
@@ -74,7 +72,7 @@ def read_model(
 ) -> StoredModel:
     """Load a checkpoint into a new replica. See tools.stored_model for the arguments.
 
-    Needs memory for all weights plus one shard. Raises NoCheckpointError, IncompatibleModelError, StoreError.
+    Raises NoCheckpointError, IncompatibleModelError or StoreError.
     """
     check_trained(location, manifest)
     plan = plan.fitted(TrainedModel(manifest.description, is_loaded=True))
@@ -109,7 +107,7 @@ def load_checkpoint(
     source = manifest
     while True:
         try:
-            replica.reshard(_bases(location, source, specs, buckets), owner_of(len(specs)))
+            replica.reshard(_bases(location, source, specs, buckets))
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
             other = CheckpointCatalog(location).chain_without(manifest, damaged)
@@ -134,15 +132,18 @@ def specs_for(plan: Plan, location: Location, manifest: Manifest) -> tuple[Shard
 
 def _bases(
     location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
-) -> Iterator[Block]:
-    """Yield each shard's weights in order. Variables that the checkpoint lacks get their initial values."""
+) -> list[Iterator[Block]]:
+    """Return each shard's weights in pieces. Variables that the checkpoint lacks get their initial values."""
     reset_filter = filter_for(manifest, specs)
     resliced = resliced_dense(location, manifest, reset_filter)
-    with_state = keeps_evidence(specs)
-    for chain, spec in zip(
-        sorted(manifest.shards, key=lambda chain: chain.shard), specs, strict=True
-    ):
-        read = read_whole_shard(location, manifest, chain, with_state=with_state, buckets=buckets)
-        block = check_weights(spec, taken_over(read, spec, reset_filter, resliced))
-        begun = DenseStore([one for one in spec.dense if one.key not in block.dense], spec.seed)
-        yield replace(block, dense={**block.dense, **begun.export()})
+
+    def pieces(chain: ShardChain, spec: ShardSpec) -> Iterator[Block]:
+        for piece in read_shard_pieces(location, manifest, chain, buckets):
+            yield check_weights(
+                spec, taken_over(replace(piece, dense={}), spec, reset_filter, None)
+            )
+        head = check_weights(spec, taken_over(piece, spec, reset_filter, resliced))
+        begun = DenseStore([one for one in spec.dense if one.key not in head.dense], spec.seed)
+        yield replace(head, dense={**head.dense, **begun.export()})
+
+    return list(map(pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import U64
     from trilith.ps.alignment import Report, Window
@@ -60,6 +60,6 @@ class ShardData(Protocol):
         """
         ...
 
-    def base(self) -> Block:
-        """Return an immutable full snapshot of the shard."""
+    def base(self) -> Iterator[Block]:
+        """Yield a full snapshot of the shard in pieces (ps.block.pieces)."""
         ...

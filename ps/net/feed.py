@@ -19,7 +19,7 @@ from trilith.ps.net.feed_source import FallbackSource, SourceCounts
 from trilith.ps.net.feed_watch import WAIT_S, BlockPrefetcher
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.ps.block.block import Block
     from trilith.ps.net.feed_source import BlockSource
@@ -145,29 +145,28 @@ class LeaderFeed:
             return self._missed(followed, after)
         return followed.watch.take(after)
 
-    def base(self, shard: int) -> Block:
-        """Return a full snapshot of a shard, from the checkpoint store or from the shard's leader.
+    def base(self, shard: int) -> Iterator[Block]:
+        """Yield a full snapshot of a shard in pieces, from the checkpoint store or from the shard's leader.
 
         Raises BlockError while paused, NotLeadingError until the new leader is known, and
         ShardUnavailableError or StoreError if neither source can provide it.
         """
         followed = self._shards[shard]
-        if not self._paused:
-            try:
-                if followed.missed:
-                    block = followed.source.base_of_leader()
-                else:
-                    block = followed.source.base(beyond=followed.after)
-            except NotLeadingError:
-                self._look_up()
-                raise
-            # Check again, because a pause may have begun during the slow read.
-            if not self._paused:
-                followed.missed = False
-                return block
-        raise BlockError(
-            f"shard {shard}: cannot load a base snapshot while publishing is paused; resume publishing"
+        source = followed.source
+        pieces = source.base_of_leader() if followed.missed else source.base(beyond=followed.after)
+        try:
+            while not self._paused and not self._closed:
+                if (piece := next(pieces, None)) is None:
+                    followed.missed = False
+                    return
+                yield piece
+        except NotLeadingError:
+            self._look_up()
+            raise
+        why = (
+            "replication has stopped" if self._closed else "publishing is paused; resume publishing"
         )
+        raise BlockError(f"shard {shard}: cannot load a base snapshot while {why}")
 
     def is_current(self) -> bool:
         """Return whether all shards' latest model updates were read, or False if a leader is unreachable."""

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 from trilith.base.errors import BlockGapError, ForeignBlockError, PsError, ShardUnavailableError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.net.feed_store import StoredBlocks
     from trilith.ps.net.selection import Selection
@@ -27,8 +29,8 @@ class BlockSource(Protocol):
         """
         ...
 
-    def base(self, selection: Selection | None = None) -> Block:
-        """Return the shard's newest full snapshot, or its selected part. Raises as read() does."""
+    def base(self, selection: Selection | None = None) -> Iterator[Block]:
+        """Yield the shard's full snapshot, or its selected part, in pieces. Raises as read() does."""
         ...
 
     def close(self) -> None:
@@ -95,33 +97,32 @@ class FallbackSource:
             self._lost = after
         raise error
 
-    def base(self, *, beyond: Cursor | None = None) -> Block:
-        """Return a full snapshot of the shard, from the checkpoint store if possible, else from the leader.
+    def base(self, *, beyond: Cursor | None = None) -> Iterator[Block]:
+        """Yield a full snapshot in pieces, from the checkpoint store if possible, else from the leader.
 
         A stored snapshot must be newer than version `beyond`, by default the one at which read() found a gap.
         """
         if self._store is not None and not self._closed.is_set():
             try:
                 stored = self._store.base(self._shard, self._shards, beyond=beyond or self._lost)
+                if stored is not None:
+                    yield from stored
+                    self.counts.bases_from_store += 1
+                    return
             except PsError:
                 if self.leader is None:
                     raise
-                stored = None
-            if stored is not None:
-                self.counts.bases_from_store += 1
-                return stored
-        return self.base_of_leader()
+        yield from self.base_of_leader()
 
-    def base_of_leader(self) -> Block:
-        """Return a full snapshot from the shard's leader, bypassing the store. Raises ShardUnavailableError."""
+    def base_of_leader(self) -> Iterator[Block]:
+        """Yield a full snapshot from the shard's leader, bypassing the store. Raises ShardUnavailableError."""
         if self.leader is None:
             raise ShardUnavailableError(
                 f"the leader of shard {self._shard}",
                 "no leader is known for the shard, and the checkpoint store has no usable checkpoint",
             )
-        block = self.leader.base(self._selection)
+        yield from self.leader.base(self._selection)
         self.counts.bases_from_leader += 1
-        return block
 
     def close(self) -> None:
         """Wake waiting readers and close the connection to the leader."""

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import BlockError, CorruptFileError, FileMissingError
 from trilith.ps.block.block import Cursor
+from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import block_name
 from trilith.ps.store.rows import ALL_BUCKETS
-from trilith.ps.store.whole_shard import read_whole_shard
+from trilith.ps.store.whole_shard import read_shard_pieces
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.rows import BucketRange
 
-# The maximum number of blocks per read. A reader that is far behind reads again.
-_MOST_BLOCKS = 16
+# A read ends at this many blocks or bytes. A reader that is far behind reads again.
+_MOST_BLOCKS, _MOST_BYTES = 16, 32 << 20
 # How many times to try another checkpoint after finding a corrupt or pruned file.
 _MOST_WAYS = 8
 
@@ -33,8 +34,7 @@ class StoredBlocks:
     """A thread-safe reader of each shard's updates and snapshots in the newest intact checkpoint.
 
     model: The model fingerprint. Checkpoints of other models are ignored.
-    with_state: Whether to read optimizer state, which only standbys need.
-    buckets: The hash buckets whose rows a snapshot includes.
+    buckets: The hash buckets whose rows a snapshot must include.
     poll_every_s: The minimum interval between checks for a newer checkpoint.
     """
 
@@ -44,14 +44,12 @@ class StoredBlocks:
         *,
         model: str,
         clock: Clock,
-        with_state: bool = True,
         buckets: BucketRange = ALL_BUCKETS,
         poll_every_s: float = 0.5,
     ) -> None:
         self._location = location
         self._model = model
         self._clock = clock
-        self._with_state = with_state
         self._buckets = buckets
         self._poll_every_s = poll_every_s
         self._catalog = CheckpointCatalog(location)
@@ -81,27 +79,38 @@ class StoredBlocks:
                 damaged.add(error.name)
         return []
 
-    def base(self, shard: int, shards: int, *, beyond: Cursor | None = None) -> Block | None:
-        """Return a shard's full snapshot from the newest checkpoint, or None if not newer than `beyond`.
+    def base(
+        self,
+        shard: int,
+        shards: int,
+        *,
+        beyond: Cursor | None = None,
+        damaged: Collection[str] = (),
+    ) -> Iterator[Block] | None:
+        """Return the pieces of a shard in the newest checkpoint, or None if it is not newer than `beyond`.
 
-        Needs memory for the result, the incrementally changed rows and two file sections. Raises StoreError.
+        At a damaged file, the pieces start again from other files if possible. Raises StoreError.
         """
-        damaged: set[str] = set()
-        for _ in range(_MOST_WAYS):
-            manifest = self._look(shards, damaged)
-            if manifest is None:
-                return None
-            chain = manifest.shards[shard]
-            if chain.cursor.epoch == 0 or (beyond is not None and not _newer(chain.cursor, beyond)):
-                return None
-            try:
-                return self._read(manifest, chain)
-            except (CorruptFileError, FileMissingError) as error:
-                damaged.add(error.name)
-        return None
+        manifest = self._look(shards, damaged)
+        if manifest is None or len(damaged) >= _MOST_WAYS:
+            return None
+        chain = manifest.shards[shard]
+        if chain.cursor.epoch == 0 or (beyond is not None and not _newer(chain.cursor, beyond)):
+            return None
 
-    def bases_at(self, at: Cursor, shards: int) -> Iterator[Block]:
-        """Yield a full snapshot of each shard in one checkpoint, holding one shard in memory at a time.
+        def pieces() -> Iterator[Block]:
+            try:
+                yield from self._read(manifest, chain)
+            except (CorruptFileError, FileMissingError) as error:
+                other = self.base(shard, shards, beyond=beyond, damaged=(*damaged, error.name))
+                if other is None:
+                    raise
+                yield from other
+
+        return pieces()
+
+    def bases_at(self, at: Cursor, shards: int) -> list[Iterator[Block]]:
+        """Return the pieces of each shard in one checkpoint.
 
         Raises StoreError, or BlockError if the checkpoint has a different number of shards.
         """
@@ -110,18 +119,11 @@ class StoredBlocks:
             raise BlockError(
                 f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), but {shards} were expected"
             )
-        for chain in manifest.shards:
-            yield self._read(manifest, chain)
+        return [self._read(manifest, chain) for chain in manifest.shards]
 
-    def _read(self, manifest: Manifest, chain: ShardChain) -> Block:
-        found = read_whole_shard(
-            self._location,
-            manifest,
-            chain,
-            with_state=self._with_state,
-            buckets=self._buckets,
-        )
-        return replace(found, model=self._model)
+    def _read(self, manifest: Manifest, chain: ShardChain) -> Iterator[Block]:
+        pieces = read_shard_pieces(self._location, manifest, chain, self._buckets)
+        return (replace(piece, model=self._model) for piece in pieces)
 
     def _look(self, shards: int, damaged: Collection[str]) -> Manifest | None:
         found = self._find(damaged)
@@ -151,6 +153,8 @@ class StoredBlocks:
                 )
             blocks.append(block if blocks else replace(block, after=after))
             begin = at
+            if sum(map(payload_bytes, blocks)) >= _MOST_BYTES:
+                break
         return blocks
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
@@ -40,8 +41,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# A base block is as large as the shard. This allows for 100 GB over a slow network.
-_BASE_DEADLINE_S = 1_800.0
+# The time without progress includes the reader's work on a piece, such as rebuilding a large index.
+_BASE_STALL_S = 120.0
 
 
 class RemoteShard(ShardHandle):
@@ -153,15 +154,10 @@ class RemoteShard(ShardHandle):
         request = messages.read_request(self._requested, after, int(wait_s * 1_000), selection)
         return list(self._blocks(self._read, request, wait_s + self._deadline_s))
 
-    def base(self, selection: Selection | None = None) -> Block:
-        """Return a full snapshot of the shard, or the selected part of it. Raises CorruptBlockError."""
+    def base(self, selection: Selection | None = None) -> Iterator[Block]:
+        """Yield a full snapshot of the shard, or its selected part, in pieces. Raises CorruptBlockError."""
         request = messages.base_request(self._requested, selection)
-        blocks = list(self._blocks(self._base, request, _BASE_DEADLINE_S))
-        if len(blocks) != 1:
-            raise CorruptMessageError(
-                f"{self._where} sent {len(blocks)} payloads instead of exactly one shard snapshot"
-            )
-        return blocks[0]
+        return self._blocks(self._base, request, _BASE_STALL_S)
 
     def close(self) -> None:
         """Close the connection, which fails in-flight calls. Safe to call twice."""
@@ -182,18 +178,36 @@ class RemoteShard(ShardHandle):
         self._responded()
         return response
 
-    def _blocks(self, method: Any, request: bytes, deadline_s: float) -> Iterator[Block]:
+    def _blocks(self, method: Any, request: bytes, stall_s: float) -> Iterator[Block]:
+        """Yield the blocks of a streaming call, which may take any time unless it stalls for `stall_s`."""
         try:
-            frames = method(request, timeout=deadline_s, metadata=self._metadata)
+            call = method(request, metadata=self._metadata)
         except ValueError as error:  # as in _call
             raise self._gone("the client's connection to the shard was closed") from error
+        progress: SimpleQueue[bool] = SimpleQueue()
+        stalled = threading.Event()
+
+        def watch() -> None:
+            try:
+                while progress.get(timeout=stall_s):
+                    pass
+            except Empty:
+                stalled.set()
+                call.cancel()
+
+        def received(frame: bytes) -> bytes:
+            progress.put(item=True)
+            return frame
+
         try:
-            for announced in frames:
+            threading.Thread(target=watch, name="stream-deadline", daemon=True).start()
+            for announced in (frames := map(received, call)):
                 yield self._block(messages.read_block_response(announced), frames)
         except grpc.RpcError as error:
-            raise self._named(error, deadline_s) from error
+            raise self._named(None if stalled.is_set() else error, stall_s) from error
         finally:
-            frames.cancel()
+            progress.put(item=False)
+            call.cancel()
         self._responded()
 
     def _block(self, n_bytes: int, frames: Iterator[bytes]) -> Block:

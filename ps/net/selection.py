@@ -76,12 +76,9 @@ class SelectionCache:
         self._newest: list[_Encodings] = []
 
     def encoded(self, block: Block, selection: Selection | None) -> list[bytes | memoryview]:
-        """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError.
-
-        Full snapshots are not cached, because each is exported for one reader and is as large as the shard.
-        """
-        if selection is None or block.base:
-            return list(encoded_parts(selected(block, selection)))
+        """Serialize the selected part of a block, and return the bytes in pieces. Raises ShapeError."""
+        if selection is None:
+            return list(encoded_parts(block))
         found = self._encodings(block)
         with found.lock:
             if selection not in found.parts:

@@ -12,7 +12,7 @@ from trilith.base.errors import PsError, ShardFaultError
 from trilith.base.rpc.grpc_private import private_api_works, respond_and_receive
 from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
-from trilith.ps.net.selection import SelectionCache
+from trilith.ps.net.selection import SelectionCache, selected
 from trilith.ps.net.wire import is_pull, split_messages
 
 if TYPE_CHECKING:
@@ -168,11 +168,11 @@ class DataService:
         try:
             requested, selection = messages.read_base_request(request)
             self._check(requested, "base")
-            block = self._data.base()
+            for piece in self._data.base():
+                # Select here, because a piece has only one reader and must not be cached.
+                yield from self._pieces("base", selected(piece, selection), None)
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
             yield _rejection("base", error)
-            return
-        yield from self._pieces("base", block, selection)
 
     def _pieces(self, call: Call, block: Block, selection: Selection | None) -> Iterator[bytes]:
         """Yield the requested part of a model update: first its size, then its bytes in pieces."""

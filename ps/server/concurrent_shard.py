@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
+from trilith.ps.block.pieces import first_piece, last_piece, rows_piece
 from trilith.ps.gradients import check_weights
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import FairLock
@@ -15,7 +16,7 @@ from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.status import ShardStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
@@ -169,18 +170,35 @@ class ConcurrentShard:
             self._must_lead("a fence")
             self._shard.fence(owners)
 
-    def base(self, sealed_us: int) -> Block:
-        """Export a full snapshot from which a new reader can start. Pulls and pushes wait meanwhile.
+    def base(self, clock: Clock) -> Iterator[Block]:
+        """Yield a full snapshot in pieces (ps.block.pieces). Pulls and pushes run between the pieces.
 
-        Updates of the current sync epoch are included, and appear again in the next block of changes.
+        Blocks that are published meanwhile become pieces too, so the reader ends at the newest version.
+        Updates of the current sync epoch may be included, and appear again in the next block of changes.
+        Raises NotLeadingError after a promotion or rollback, or BlockGapError if the reader is too slow.
         """
-        with self._sealing:
-            self._finish()
-            with self._lock:
-                base = self._shard.export(sealed_us)
-                # After a promotion, the shard's own cursor is one that no reader can have yet.
-                at = self.uncommitted.end
-                return replace(base, epoch=at.epoch, generation=at.generation)
+        with self._lock:
+            # After a promotion, the shard's own cursor is one that no reader can have yet.
+            shard, generation, at = self._shard, self.generation, self.uncommitted.end
+            first = first_piece(self.spec.model, self.number, names := _rows(shard))
+        yield first
+        rows = ({name: one} for name in names for one in shard.table(name).export_pieces())
+        while True:
+            with self._sealing:
+                self._finish()
+                with self._lock:
+                    if self.generation != generation:
+                        raise NotLeadingError(self._where, "a base snapshot", "its leader changed")
+                    missed = [] if at == self.uncommitted.end else self.log.read(at, _ALL_ROWS)
+                    at, tables = self.uncommitted.end, next(rows, None)
+                    if tables is None:
+                        head = shard.base_header(clock.now_us())
+            yield from (rows_piece(first, block.tables) for block in missed)
+            if tables is None:
+                break
+            yield check_weights(self.spec, rows_piece(first, tables))
+        head = replace(head, epoch=at.epoch, generation=at.generation)
+        yield check_weights(self.spec, last_piece(head))
 
     def read(
         self, after: Cursor, wait_s: float, unless: Callable[[], bool] | None = None

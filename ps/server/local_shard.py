@@ -8,7 +8,7 @@ from trilith.ps.handle import Done, ShardHandle
 from trilith.ps.net.selection import selected
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
@@ -63,9 +63,9 @@ class LocalShard(ShardHandle):
         blocks = self._server.read(after, wait_s, lambda: self._is_closed)
         return [selected(block, selection) for block in blocks]
 
-    def base(self, selection: Selection | None = None) -> Block:
+    def base(self, selection: Selection | None = None) -> Iterator[Block]:
         self._server.check(*self._of, "base")
-        return selected(self._server.base(), selection)
+        return (selected(piece, selection) for piece in self._server.base())
 
     def close(self) -> None:
         """Wake the readers that are waiting for a model update through this handle."""

@@ -8,7 +8,7 @@ from trilith.base.errors import NotLeadingError
 from trilith.ps.net.data import LEADERS_CALLS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
@@ -88,9 +88,16 @@ class ShardAccess:
         if held is not None:
             held.log.wake()
 
-    def base(self) -> Block:
+    def base(self) -> Iterator[Block]:
+        held = self._holding("a base snapshot")
+        for piece in held.base(self._clock):
+            if held is not self._held:  # a transfer must not keep a dropped shard in memory
+                raise self._not_leading("a base snapshot", "it has dropped the shard")
+            yield piece
+
+    def export(self) -> Block:
         """Export a full snapshot of the shard. Pulls and pushes wait while it is copied."""
-        return self._holding("a base snapshot").base(self._clock.now_us())
+        return self._holding("a base snapshot").look(lambda one: one.export(self._clock.now_us()))
 
     def _holding(self, requested: str) -> ConcurrentShard:
         held = self._held

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, NoStoreError
+from trilith.ps.block.pieces import announced_rows
 from trilith.ps.server.shard_restore import cursor_of, newest_manifest, restored_shard
 from trilith.ps.shard import Shard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.server.concurrent_shard import ConcurrentShard
@@ -52,10 +54,14 @@ class StandbyBootstrap:
         shard = restored_shard(self._store, manifest, self._spec, self._shards)
         return self._hold(shard, self._shards)
 
-    def from_base(self, base: Block) -> ConcurrentShard:
-        """Build the standby shard from a full snapshot of the leader."""
+    def from_base(self, pieces: Iterable[Block]) -> ConcurrentShard:
+        """Build the standby shard from the pieces of a full snapshot of the leader."""
         shard = Shard(self._spec)
-        shard.apply(base)
+        for piece in pieces:
+            shard.reserve(announced_rows(piece) if piece.base else {})
+            for name, rows in piece.tables.items():
+                shard.load(name, rows)
+        shard.adopt(replace(piece, base=True))
         return self._hold(shard, self._shards)
 
     def saved(self) -> Cursor | None:

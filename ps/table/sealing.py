@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import copy
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -12,9 +14,14 @@ from trilith.ps.table.arrays import columns, output_bytes, with_room
 from trilith.ps.table.recycling import RecycledMemory
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.base.arrays import U64
     from trilith.ps.block.block import TableDelta
     from trilith.ps.table.rows import TableRows
+
+# Copying 4 MiB of rows takes a few milliseconds.
+_PIECE_WORDS = 1 << 20
 
 
 class Sealing:
@@ -89,6 +96,24 @@ def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:
     arrays = with_room(rows.arrays, int(count), rows.layout)
     cut.gather_marked(arrays, rows.layout, marks)
     return columns(arrays, rows.layout, np.empty(0, dtype=np.uint64))
+
+
+def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
+    stride = rows.layout.stride
+    step = 1 + _PIECE_WORDS // stride
+    for first in range(0, rows.used, step):
+        # The kernels see a table that consists of only these rows.
+        arrays, at = rows.arrays, first * stride
+        part = copy(rows)
+        part.arrays = arrays._replace(
+            words=arrays.words[at:],
+            meta=arrays.meta[at:],
+            keys=arrays.keys[at // 2 :],
+            counters=arrays.counters.copy(),
+        )
+        part.arrays.counters[index.NEXT_ROW] = min(step, rows.used - first)
+        removed = rows.removed_fids()
+        yield replace(export(part, with_overdue=True), removed=removed[~rows.contains(removed, 0)])
 
 
 def _words_of(rows: int) -> int:

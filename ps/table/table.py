@@ -22,9 +22,11 @@ from trilith.ps.table.checks import check_examples, check_gradients, check_updat
 from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.rows import TableRows
-from trilith.ps.table.sealing import Sealing, export
+from trilith.ps.table.sealing import Sealing, export, export_pieces
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
@@ -330,6 +332,13 @@ class Table:
         with_overdue: Also include expired rows that are not yet freed, because a rollback can revive them.
         """
         return export(self._rows, with_overdue=with_overdue)
+
+    def export_pieces(self) -> Iterator[TableDelta]:
+        """Yield copies of all rows in pieces. A row that changes between two pieces may be missed.
+
+        Each piece lists the unpublished removals, so that a reader never has more rows than this table.
+        """
+        return export_pieces(self._rows)
 
     def apply(self, change: TableDelta) -> None:
         """Apply changes that were copied from another table: first removals, then full rows.

@@ -33,6 +33,7 @@ class SharedShard:
     rows: Mapping[str, SharedRows]
     dense: Mapping[str, F32]
     version: ShardVersion
+    end_bucket: int | None = None  # set for the shards in ShardSet.interim
 
 
 def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
@@ -42,14 +43,14 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
     """
     reported: list[SharedShard] = []
     files: dict[int, int] = {}
-    for shard in shards.present():
+    for end, shard in [*((None, one) for one in shards.present()), *shards.interim.items()]:
         rows: dict[str, SharedRows] = {}
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
                 raise TypeError(f"table {name} is not in shared memory")
             rows[name] = SharedRows(store.table, store.memory.number, store.table.capacity_rows)
             files[store.memory.number] = store.memory.fd
-        reported.append(SharedShard(rows, shard.dense, shard.version))
+        reported.append(SharedShard(rows, shard.dense, shard.version, end))
     return reported, files
 
 
@@ -63,6 +64,7 @@ class AttachedRows:
         """Map the model shards that the parent process described. `files` must include all new segments."""
         readers: dict[int, RowReader] = {}
         shards: list[ReplicaShard] = []
+        interim: dict[int, ReplicaShard] = {}
         stores: dict[str, TableStores] = {}
         for shard in reported:
             here: dict[str, RowReader] = {}
@@ -72,9 +74,13 @@ class AttachedRows:
                     reader = _attached(rows, files[rows.memory])
                 here[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(rows.table)
-            shards.append(ReplicaShard(TableReaders(here), shard.dense, shard.version))
+            attached = ReplicaShard(TableReaders(here), shard.dense, shard.version)
+            if shard.end_bucket is None:
+                shards.append(attached)
+            else:
+                interim[shard.end_bucket] = attached
         self._readers = readers
-        return ShardSet(tuple(shards), stores, owner_of(len(shards)))
+        return ShardSet(tuple(shards), stores, owner_of(len(shards)), interim)
 
 
 def _attached(rows: SharedRows, file: int) -> RowReader:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import threading
+import traceback
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from trilith.ps.net.feed import LeaderFeed
     from trilith.serving.replica.shard_set import ShardSet
@@ -23,14 +24,14 @@ _RETRY_S = 0.2
 class Changeover:
     """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    feed: The source of the new shards' data. load: Loads the shards from `feed`. take_over: Starts serving
-        the loaded shards. If either function raises, both are called again.
+    feed: The source of the new shards' data. load: Yields the set after each shard that it loads from `feed`.
+    take_over: Starts serving the loaded shards. If either function raises, loading starts again.
     """
 
     def __init__(
         self,
         feed: LeaderFeed,
-        load: Callable[[LeaderFeed], ShardSet],
+        load: Callable[[LeaderFeed], Iterable[ShardSet]],
         take_over: Callable[[Changeover, ShardSet], None],
     ) -> None:
         self.feed = feed
@@ -49,16 +50,20 @@ class Changeover:
         self._thread.start()
 
     def cancel(self) -> None:
-        """Cancel loading without waiting. The new shards are not served unless the switch has begun."""
+        """Cancel loading without waiting. Shards that are already served stay until another changeover."""
         self._cancelled.set()
         self.feed.close(timeout_s=0.0)
 
     def _run(self) -> None:
         while not self._cancelled.is_set():
             try:
-                self._take_over(self, self._load(self.feed))
+                for shards in self._load(self.feed):
+                    self._take_over(self, shards)
+                    if self._cancelled.is_set():
+                        break
             except Exception as error:  # noqa: BLE001  # keep serving the current set
                 self._record(error)
+                traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
                 self._cancelled.wait(_RETRY_S)
             else:
                 return

@@ -15,10 +15,9 @@ from trilith.base.errors import SpecError
 from trilith.ps.initializers import Initializer
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
 
 # No table of a job has this suffix.
@@ -33,11 +32,6 @@ def evidence_of(table: str) -> str:
 def is_evidence(table: str) -> bool:
     """Return whether a table stores data for uncertainty estimates rather than weights."""
     return table.endswith(_SUFFIX)
-
-
-def keeps_evidence(specs: Sequence[ShardSpec]) -> bool:
-    """Return whether replicas estimate uncertainty, for which they need optimizer state from the shards."""
-    return any(table.serves_evidence for spec in specs for table in spec.tables)
 
 
 def evidence_table(table: TableSpec) -> TableSpec:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import logging
 import threading
+import traceback
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from trilith.base.allocator import trim_heap
 from trilith.base.contexts import Running
 from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 from trilith.ps.status import ReplicaStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from trilith.ps.block.block import Block
     from trilith.serving.replica.replica import Replica
@@ -32,8 +32,8 @@ class BlockFeed(Protocol):
         """
         ...
 
-    def base(self, shard: int) -> Block:
-        """Return the latest full snapshot of a shard."""
+    def base(self, shard: int) -> Iterable[Block]:
+        """Return the latest full snapshot of a shard, in pieces (ps.block.pieces)."""
         ...
 
 
@@ -148,6 +148,7 @@ class Follower(Running):
                     step = self._advance(shard)
                 except Exception as error:  # noqa: BLE001  # raised below, once all were tried
                     self._log(shard, error)
+                    traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
                     errors.append(error)
                     step = 0
                 applied += step
@@ -184,9 +185,8 @@ class Follower(Running):
         return applied
 
     def _start_over(self, shard: int) -> int:
-        applied = self._replica.apply(self._feed.base(shard))
+        applied = self._replica.apply_base(shard, self._feed.base(shard))
         self._bases_read += 1
-        trim_heap()  # a base snapshot needs far more memory than later blocks
         return int(applied)
 
     def _run(self) -> None:

@@ -6,7 +6,6 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.base.allocator import trim_heap
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.dense_slices import join_on_read
 from trilith.serving.errors import NotReadyError
@@ -17,11 +16,11 @@ from trilith.serving.replica.freshness import (
     StalenessWindow,
 )
 from trilith.serving.replica.row_store import RowReader
-from trilith.serving.replica.shard_set import ShardSet, load_shards
+from trilith.serving.replica.shard_set import ShardSet, load_shard, owner_of
 from trilith.serving.replica.weights import ModelWeights
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
@@ -38,6 +37,7 @@ class ReplicaStats:
     """The counters, size and freshness of a replica.
 
     staleness_s: The age of the served weights, or None until ready. staleness: The age of updates on arrival.
+    rows: Until the replica is ready, this includes the rows read so far, to show progress.
     """
 
     ready: bool
@@ -110,7 +110,7 @@ class Replica:
         self._window = StalenessWindow(staleness_window)
         self._applying = threading.Lock()
         self._applied = 0
-        self._ignored = 0
+        self._ignored = self._loading_rows = 0
         self.synced = SyncTotals()
         self._ready = threading.Event()
         self._when_ready: list[Callable[[], None]] = []
@@ -177,7 +177,7 @@ class Replica:
 
     def readers(self, table: str) -> list[RowReader]:
         """Return the current row readers of a table, one per shard."""
-        found = (shard.tables.readers[table] for shard in self._published.shards.present())
+        found = (tables.readers[table] for tables in self._published.shards.tables())
         return [one for one in found if isinstance(one, RowReader)]
 
     def version(self) -> ModelVersion:
@@ -200,12 +200,13 @@ class Replica:
 
     def stats(self) -> ReplicaStats:
         published = self._published
+        loading = 0 if published.ready else self._loading_rows
         return ReplicaStats(
             ready=published.ready,
             version=published.version,
             staleness_s=self.staleness_s(),
             staleness=self._window.summary(),
-            rows=sum(shard.tables.rows() for shard in published.shards.present()),
+            rows=loading + sum(tables.rows() for tables in published.shards.tables()),
             blocks_applied=self._applied,
             blocks_ignored=self._ignored,
         )
@@ -218,12 +219,15 @@ class Replica:
         mismatched arrays. If a table fills up midway, the version does not advance, and the update can be
         applied again.
         """
+        return self._apply(block, lambda shards: shards.apply(self._prepare(block)))
+
+    def _apply(self, block: Block, changed: Callable[[ShardSet], ShardSet]) -> bool:
         with self._applying:
             shards = self._published.shards
             if not shards.awaits(block, self.model):
                 self._ignored += 1
                 return False
-            became_ready = self._publish(shards.apply(self._prepare(block)))
+            became_ready = self._publish(changed(shards))
             self._applied += 1
             if not block.base:
                 self.synced = self.synced.plus(block)
@@ -238,32 +242,52 @@ class Replica:
     def blocks_applied(self) -> int:
         return self._applied
 
-    def reshard(self, bases: Iterable[Block], owner: Owner | None = None) -> None:
-        """Load a new set of shards from base snapshots, then serve it. See load() and switch()."""
-        self.switch(self.load(bases, owner))
+    def apply_base(self, shard: int, pieces: Iterable[Block]) -> bool:
+        """Load a shard's base snapshot from its pieces, and then serve it. Returns and raises like apply()."""
+        loaded, header = load_shard(self.model, shard, self._prepared(pieces), self.stores)
+        return self._apply(header, lambda shards: shards.with_shard(loaded))
+
+    def reshard(self, bases: Sequence[Iterable[Block]]) -> None:
+        """Load and serve a new set of shards. See load() and switch()."""
+        for shards in self.load(bases, self.stores):
+            self.switch(shards)
 
     def load(
-        self,
-        bases: Iterable[Block],
-        owner: Owner | None = None,
-        *,
-        tables: Mapping[str, StoreFactory] | None = None,
-    ) -> ShardSet:
-        """Load and return a new set of shards without serving it yet. Pass the result to switch().
+        self, bases: Sequence[Iterable[Block]], stores: Mapping[str, StoreFactory]
+    ) -> Iterator[ShardSet]:
+        """Load a new set of shards, and yield it after each shard. Pass each result to switch().
 
-        bases: One base snapshot per shard, in order, consumed lazily. owner: Maps feature IDs to shards.
-        tables: Store factories, by default those of the served set.
-        Raises ForeignBlockError or ShapeError, leaving the served model unchanged.
+        bases: The pieces of each shard's base snapshot. Raises ForeignBlockError or ShapeError.
         """
-        stores = self._published.shards.stores if tables is None else dict(tables)
-        loaded = load_shards(self.model, map(self._prepare, bases), stores, owner)
-        trim_heap()  # release the memory used to read the snapshots
-        return loaded
+        shards = ShardSet((None,) * len(bases), stores, owner_of(len(bases)))
+        for number, pieces in enumerate(bases):
+            loaded, _ = load_shard(self.model, number, self._prepared(pieces), stores)
+            yield (shards := shards.with_shard(loaded))
+
+    def _prepared(self, pieces: Iterable[Block]) -> Iterator[Block]:
+        try:
+            for piece in pieces:
+                self._loading_rows += sum(len(rows.fids) for rows in piece.tables.values())
+                yield self._prepare(piece)
+        finally:
+            self._loading_rows = 0
+
+    def follows(self, shards: int) -> bool:
+        """Return whether the replica can apply the updates of this many shards without loading a new set."""
+        return shards == self.shards and not self._published.shards.interim
 
     def switch(self, shards: ShardSet) -> None:
-        """Atomically replace the served shards with a loaded set."""
+        """Atomically replace the served shards with a loaded set.
+
+        A partly loaded set replaces only rows, which frees old shards early. Stop applying updates first.
+        """
         with self._applying:
-            self._awaits_news = False
+            if all(shards.shards):
+                self._awaits_news = False
+            elif all(self._published.shards.shards):
+                shards = self._published.shards.with_rows_of(shards)
+            else:
+                return
             became_ready = self._publish(shards)
         for callback in became_ready:
             callback()

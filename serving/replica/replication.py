@@ -10,10 +10,9 @@ from trilith.ps.net.feed import LeaderFeed
 from trilith.serving.replica.changeover import Changeover
 from trilith.serving.replica.follower import Follower, RetryDelays
 from trilith.serving.replica.row_store import shared_stores, stores_of
-from trilith.serving.replica.shard_set import owner_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.net.feed import Connect
@@ -35,7 +34,7 @@ _DELAYS = RetryDelays(max_s=0.5)
 class LeaderReplication:
     """Keeps a replica up to date from the shard leaders in the latest routing table.
 
-    If the shard count changes, the old shards keep serving until the new shards have loaded. `specs(n)`
+    If the shard count changes, each old shard keeps serving until its successors have loaded. `specs(n)`
     returns the specs of n shards. Full snapshots are loaded from `store` if possible. While model updates are
     paused, the checkpoint to serve is loaded from `checkpoints`, if given.
     """
@@ -73,7 +72,7 @@ class LeaderReplication:
 
     @property
     def follower(self) -> Follower | None:
-        """The object that applies model updates, or None before the first routing table arrives."""
+        """The object that applies model updates, or None while no leaders are followed."""
         return self._follower
 
     @property
@@ -128,14 +127,14 @@ class LeaderReplication:
         if before is not None and self._change is not None:
             self._change.cancel()  # the earlier checkpoint has not finished loading
             self._change = None
-            if self._feed is not None:
-                self._feed.turn_to(self._routing_table)
+            if checkpoint is None:
+                self._turn(self._routing_table)
         if checkpoint is None or self._change is not None:
             return
         stored, shards = self._checkpoints, self._routing_table.shards
 
-        def load(_: LeaderFeed) -> ShardSet:
-            return self._load(stored.bases_at(checkpoint, shards), shards)
+        def load(_: LeaderFeed) -> Iterator[ShardSet]:
+            return self._load(stored.bases_at(checkpoint, shards))
 
         self._change = Changeover(self._new_feed(self._routing_table), load, self._take_over)
         self._change.start()
@@ -150,7 +149,7 @@ class LeaderReplication:
         if self._change is not None:
             self._change.cancel()
             self._change = None
-        if routing_table.shards != self._replica.shards:
+        if not self._replica.follows(routing_table.shards):
             self._change = Changeover(
                 self._new_feed(routing_table), self._load_from, self._take_over
             )
@@ -180,21 +179,19 @@ class LeaderReplication:
         follower.start()
         return follower
 
-    def _load_from(self, feed: LeaderFeed) -> ShardSet:
-        shards = feed.routing_table.shards
-        return self._load(map(feed.base, range(shards)), shards)
+    def _load_from(self, feed: LeaderFeed) -> Iterator[ShardSet]:
+        return self._load([feed.base(shard) for shard in range(feed.routing_table.shards)])
 
-    def _load(self, bases: Iterable[Block], shards: int) -> ShardSet:
+    def _load(self, bases: Sequence[Iterable[Block]]) -> Iterator[ShardSet]:
         is_shared = bool(shared_stores(self._replica.stores))
-        tables = stores_of(self._specs(shards), shared=is_shared)
-        return self._replica.load(bases, owner_of(shards), tables=tables)
+        return self._replica.load(bases, stores_of(self._specs(len(bases)), shared=is_shared))
 
     def _take_over(self, change: Changeover, shards: ShardSet) -> None:
         """Switch the replica to a new set of shards after resharding.
 
         1. Stop replicating the old shard leaders, so that none of their updates reaches the new shards.
-        2. Switch to the new shards atomically.
-        3. Replicate the new shard leaders, starting from the snapshots that the new shards were loaded from.
+        2. Switch to the new shards that have loaded.
+        3. Once all have loaded, replicate their leaders, starting from the loaded snapshots.
         """
         with self._changing:
             if self._stopped or self._change is not change:
@@ -208,6 +205,9 @@ class LeaderReplication:
                     "the old shards"
                 )
             self._replica.switch(shards)  # 2
+            if not all(shards.shards):
+                self._feed = self._follower = None
+                return
             self._feed, self._change = change.feed, None
             self._follower = self._follow(change.feed)  # 3
         logger.info("now serving from %d shard(s)", self._replica.shards)

@@ -88,6 +88,7 @@ def served_blocks(
         }
         if buckets is not None:
             tables = {name: in_buckets(rows, *buckets) for name, rows in tables.items()}
+            block = replace(block, counters={})  # they announce the rows of all buckets
         return replace(block, tables=with_evidence(tables, uncertain))
 
     return served

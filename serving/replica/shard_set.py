@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, UnknownTableError
 from trilith.ps.buckets import bucket_of, even_shard_map
+from trilith.ps.store.rows import bucket_ranges
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.shard_tables import ShardTables, TableReaders
@@ -43,11 +45,14 @@ class ShardSet:
     """An immutable tuple of a replica's shards by number, with None for a shard that is not loaded yet.
 
     stores: Factories for empty tables. owner: Maps feature IDs to shards. Required with several shards.
+    interim: While another set is loading, the new and old shards that hold the rows, by the end of their hash
+        buckets in ascending order. `shards` then have only dense weights and versions, and take no updates.
     """
 
     shards: tuple[ReplicaShard | None, ...]
     stores: Mapping[str, StoreFactory]
     owner: Owner | None = None
+    interim: Mapping[int, ReplicaShard] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if len(self.shards) > 1 and self.owner is None:
@@ -59,6 +64,10 @@ class ShardSet:
     def present(self) -> list[ReplicaShard]:
         """Return the shards that have been loaded."""
         return [shard for shard in self.shards if shard is not None]
+
+    def tables(self) -> list[TableReaders]:
+        """Return the tables of each shard that holds rows."""
+        return [shard.tables for shard in self.interim.values() or self.present()]
 
     def awaits(self, block: Block, model: str) -> bool:
         """Return True if a block (a model update) should be applied, or False if it was already applied.
@@ -112,9 +121,19 @@ class ShardSet:
             )
         tables.apply(block)
         dense.update(_dense_of(block))
-        shard = ReplicaShard(tables, dense, ShardVersion.of(block))
-        before, rest = self.shards[: block.shard], self.shards[block.shard + 1 :]
-        return replace(self, shards=(*before, shard, *rest))
+        return self.with_shard(ReplicaShard(tables, dense, ShardVersion.of(block)))
+
+    def with_shard(self, shard: ReplicaShard) -> ShardSet:
+        """Return this set with one shard replaced."""
+        at = shard.version.shard
+        return replace(self, shards=(*self.shards[:at], shard, *self.shards[at + 1 :]))
+
+    def with_rows_of(self, new: ShardSet) -> ShardSet:
+        """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
+        loaded = _by_end_bucket(new)
+        kept = {end: one for end, one in _by_end_bucket(self).items() if end > max(loaded)}
+        emptied = tuple(replace(one, tables=TableReaders({})) for one in self.present())
+        return replace(self, shards=emptied, interim=loaded | kept)
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:
         """Return one table's rows for `fids` as float32[n, width], and the number of missing rows.
@@ -123,12 +142,16 @@ class ShardSet:
         """
         if table not in self.stores:
             raise UnknownTableError(table, sorted(self.stores))
-        if len(self.shards) == 1 or self.owner is None:
+        owners: npt.NDArray[np.integer[Any]]
+        if self.interim:
+            owners = np.searchsorted(list(self.interim), bucket_of(fids), side="right")
+        elif len(self.shards) == 1 or self.owner is None:
             return self._tables(0).read(table, fids)
-        owners = self.owner(fids)
+        else:
+            owners = self.owner(fids)
         rows: F32 | None = None
         missing = 0
-        for shard in range(len(self.shards)):
+        for shard in range(len(self.interim or self.shards)):
             here = np.flatnonzero(owners == shard)
             found, absent = self._tables(shard).read(table, fids[here])
             if rows is None:
@@ -139,7 +162,7 @@ class ShardSet:
         return rows, missing
 
     def _tables(self, shard: int) -> TableReaders:
-        found = self.shards[shard]
+        found = (tuple(self.interim.values()) or self.shards)[shard]
         if found is None:
             raise NotReadyError(
                 f"the weights of shard {shard} have not been loaded yet; try again shortly"
@@ -147,29 +170,31 @@ class ShardSet:
         return found.tables
 
 
-def load_shards(
-    model: str,
-    bases: Iterable[Block],
-    stores: Mapping[str, StoreFactory],
-    owner: Owner | None,
-) -> ShardSet:
-    """Load a complete set of shards from their base snapshots, given in shard order.
+def load_shard(
+    model: str, number: int, pieces: Iterable[Block], stores: Mapping[str, StoreFactory]
+) -> tuple[ReplicaShard, Block]:
+    """Load the pieces of a base snapshot (ps.block.pieces). Return the shard and the snapshot's header.
 
-    Each snapshot is released before the next is read, since they can be large. Raises ShapeError, or
-    ForeignBlockError if an item of `bases` is not the expected snapshot.
+    Raises ShapeError, or ForeignBlockError if they are not the expected snapshot.
     """
-    shards = []
-    for number, base in enumerate(bases):
-        if (base.model, base.shard, base.base) != (model, number, True):
+    tables = None
+    for piece in pieces:
+        tables = ShardTables(stores) if piece.base else tables
+        if tables is None or (piece.model, piece.shard) != (model, number):
             raise ForeignBlockError(
-                f"received version {base.epoch} of shard {base.shard} of model {base.model!r}, but "
+                f"received version {piece.epoch} of shard {piece.shard} of model {piece.model!r}, but "
                 f"expected the base snapshot of shard {number} of {model!r}"
             )
-        tables = ShardTables(stores)
-        tables.apply(base)
-        shards.append(ReplicaShard(tables, _dense_of(base), ShardVersion.of(base)))
-        del base
-    return ShardSet(tuple(shards), stores, owner)
+        tables.apply(piece)
+    if tables is None:
+        raise ForeignBlockError(f"received an empty base snapshot of shard {number} of {model!r}")
+    trim_heap()  # release the memory used to read the pieces
+    return ReplicaShard(tables, _dense_of(piece), ShardVersion.of(piece)), replace(piece, base=True)
+
+
+def _by_end_bucket(of: ShardSet) -> dict[int, ReplicaShard]:
+    pairs = zip(bucket_ranges(len(of)), of.shards, strict=True)
+    return dict(of.interim) or {own.end: replace(one, dense={}) for own, one in pairs if one}
 
 
 def _dense_of(block: Block) -> dict[str, F32]:

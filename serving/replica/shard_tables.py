@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import ForeignBlockError, ShapeError
-from trilith.serving.replica.evidence import is_evidence
+from trilith.ps.block.pieces import announced_rows
+from trilith.serving.replica.evidence import evidence_of, is_evidence
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,6 +51,9 @@ class ShardTables(TableReaders):
         Raises ForeignBlockError for an unknown table or ShapeError for mismatched arrays, changing nothing.
         """
         self._check(block)
+        for table, rows in announced_rows(block).items() if block.base else ():
+            for name in self._stores.keys() & {table, evidence_of(table)}:
+                self._stores[name].reserve_rows(rows)
         for table, delta in block.tables.items():
             self.write(table, delta)
         self.advance(block.event_ts_us)

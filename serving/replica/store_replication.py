@@ -6,12 +6,13 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NoCheckpointError, PsError
+from trilith.base.errors import ForeignBlockError, NoCheckpointError, PsError
 from trilith.ps.block.block import Cursor
 from trilith.serving.replica.follower import Follower, RetryDelays
-from trilith.serving.replica.shard_set import owner_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.ps.block.block import Block
     from trilith.ps.net.feed_store import StoredBlocks
     from trilith.serving.replica.replica import Replica
@@ -57,7 +58,7 @@ class StoreReplication:
     def catch_up(self) -> None:
         """Apply everything that the store currently has. Raises PsError.
 
-        If the shard count has changed, the new set is loaded alongside the old one and then replaces it.
+        If the shard count has changed, the new set replaces the old one shard by shard.
         """
         shards = self._stored.shards()
         if shards is None:
@@ -65,9 +66,9 @@ class StoreReplication:
                 "the store has no checkpoint of this model. Either the job has not written one yet, or "
                 "its features have changed; in that case, remove the model and add it again"
             )
-        if shards != self._replica.shards:
+        if not self._replica.follows(shards):
             feed = _StoreFeed(self._replica, self._stored, shards)
-            self._replica.reshard(map(feed.base, range(shards)), owner_of(shards))
+            self._replica.reshard([feed.base(shard) for shard in range(shards)])
         self._follower.catch_up()
 
     def _run(self) -> None:
@@ -95,17 +96,18 @@ class _StoreFeed:
         self._shards = shards
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's next model updates, or a newer base snapshot if the store does not have them."""
+        """Return a shard's next model updates. Raises ForeignBlockError if only a newer snapshot is stored."""
         at = Cursor(after_epoch, generation)
         blocks = self._stored.read(shard, self._replica.shards, at)
-        if blocks:
-            return blocks
-        base = self._stored.base(shard, self._replica.shards, beyond=at)
-        return [] if base is None else [base]
+        if not blocks and self._stored.base(shard, self._replica.shards, beyond=at) is not None:
+            raise ForeignBlockError(
+                f"shard {shard}: no stored update follows version {after_epoch}"
+            )
+        return blocks
 
-    def base(self, shard: int) -> Block:
-        """Return the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
+    def base(self, shard: int) -> Iterator[Block]:
+        """Yield the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
         found = self._stored.base(shard, self._shards or self._replica.shards)
         if found is None:
             raise NoCheckpointError(f"the store has no complete checkpoint of shard {shard}")
-        return found
+        yield from found

@@ -12,7 +12,6 @@ from trilith.base.errors import PsError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.store.opening import open_location
 from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.store_replication import StoreReplication
 from trilith.serving.server.served_models import ModelsReport, ModelStatus, ServedModels
@@ -127,12 +126,7 @@ class ModelSet:
         except PsError as error:
             followed.fault = str(error)
             return followed
-        stored = StoredBlocks(
-            location,
-            model=model.specs[0].model,
-            clock=self._clock,
-            with_state=keeps_evidence(model.specs),
-        )
+        stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
         followed.replication = StoreReplication(replica, stored)
         replica.when_ready(partial(self._prepare, followed))
         followed.replication.start()

@@ -16,6 +16,7 @@ from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
 from tests.e2e.test_recipe import description_in, recipe_in
+from tests.ps.pieces import whole_base
 from tests.released.archives import records_of, unpacked
 from tests.released.commands import learned, scores, verify
 from tests.released.jobs import LEARNED, RECORDED, RELEASES, REPEATED
@@ -28,7 +29,7 @@ from trilith.job.planner import resolve
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.whole_shard import read_whole_shard
+from trilith.ps.store.whole_shard import read_shard_pieces
 from trilith.serving.replica.served_blocks import served_blocks
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
     manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
     plan = resolve(load_job(tmp_path / "stateful.yaml")).fitted(TrainedModel(manifest.description))
-    stored = read_whole_shard(location, manifest, manifest.shards[0], with_state=False)
+    stored = whole_base(read_shard_pieces(location, manifest, manifest.shards[0]))
     [restored] = restore_shards(location, manifest, plan.shard_specs(1))
     followed = served_blocks(plan.shard_specs(1))(stored)
     for name in ("@statistics", "@histories", "@attributes", "@vectors"):

@@ -27,5 +27,5 @@ class LogFeed:
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
         return self._logs[shard].read(Cursor(after_epoch, generation))
 
-    def base(self, shard: int) -> Block:
-        return self._shards[shard].export(sealed_us=0)
+    def base(self, shard: int) -> list[Block]:
+        return [self._shards[shard].export(sealed_us=0)]

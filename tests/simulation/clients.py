@@ -8,7 +8,7 @@ from trilith.base.errors import JobBusyError, ShardUnavailableError
 from trilith.ps.net.selection import Selection, selected
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.network import Call
@@ -95,8 +95,10 @@ class ShardClient:
         call = self._send("read", lambda server: server.read(after, wait_s), wait_s)
         return [selected(block, selection) for block in call.result()]
 
-    def base(self, selection: Selection | None = None) -> Block:
-        return selected(self._send("base", lambda server: server.base()).result(), selection)
+    def base(self, selection: Selection | None = None) -> Iterator[Block]:
+        pieces = self._send("base", lambda server: server.base()).result()
+        while piece := self._send("base", lambda _: next(pieces, None)).result():
+            yield selected(piece, selection)
 
     def close(self) -> None:
         self._is_closed = True

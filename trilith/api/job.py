@@ -165,7 +165,7 @@ def _model_of(run: LocalRun) -> Callable[[], Model]:
     if plan.store is not None:
         return partial(load, plan.store.url)
     leaders = [cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.all().items())]
-    blocks = [encode_block(leader.port.base()) for leader in leaders]
+    blocks = [encode_block(leader.port.export()) for leader in leaders]
     state = job.members.merged() or WorkerState({})
     copy = EngineCopy(describe(plan.shards), blocks, state.encode())
     assert plan.definition is not None  # noqa: S101  # it comes from a job

@@ -40,7 +40,6 @@ from trilith.ps.store.serving_record import read_serving_record
 from trilith.ps.store.snapshots import is_held
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
-from trilith.serving.replica.evidence import keeps_evidence
 from trilith.serving.replica.store_replication import StoreReplication
 from trilith.serving.server.served_models import ServedModels
 
@@ -229,12 +228,7 @@ class WaitingProcess:
         )
         self.replicas.append(replica)
         replica.start_without_listening()
-        stored = StoredBlocks(
-            self._location,
-            model=specs[0].model,
-            clock=self._clock,
-            with_state=keeps_evidence(specs),
-        )
+        stored = StoredBlocks(self._location, model=specs[0].model, clock=self._clock)
         self._followers.append(StoreReplication(replica.replica, stored))
 
     def _awaits_live(self, replica: ReplicaProcess) -> bool:

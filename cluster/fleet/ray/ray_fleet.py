@@ -319,8 +319,11 @@ class RayFleet:
     def _wait_ready(
         self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
     ) -> None:
-        until_s = self._clock.monotonic_s() + deadline_s
+        until_s, most_rows = self._clock.monotonic_s() + deadline_s, 0
         while missing := [one for one in members if not _is_ready(one)]:
+            up = [one for one in members if one.process and one.name.startswith("replica-")]
+            if (rows := sum(one.greeting.status.rows for one in up)) > most_rows:  # still loading
+                until_s, most_rows = self._clock.monotonic_s() + deadline_s, rows
             is_hopeless = self._watch.is_closed or any(one.is_broken for one in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(

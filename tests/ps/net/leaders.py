@@ -79,10 +79,10 @@ class Connection:
             leader.log.wait_for(after, _STEP_S)
             waited_s += _STEP_S
 
-    def base(self, selection: Selection | None = None) -> Block:
+    def base(self, selection: Selection | None = None) -> list[Block]:
         leader = self._reach()
         with leader.lock:
-            return selected(leader.shard.export(0), selection)
+            return [selected(leader.shard.export(0), selection)]
 
     def close(self) -> None:
         self._closed = True

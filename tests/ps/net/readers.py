@@ -29,12 +29,11 @@ DEADLINE_S = 60.0
 WAIT_S = 0.5
 
 
-def stored_blocks(leaders: Leaders, *, with_state: bool = False) -> StoredBlocks:
+def stored_blocks(leaders: Leaders) -> StoredBlocks:
     return StoredBlocks(
         leaders.location,
         model="m",
         clock=SystemClock(),
-        with_state=with_state,
         poll_every_s=0.0,
     )
 

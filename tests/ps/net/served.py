@@ -78,9 +78,9 @@ class ConcurrentShard:
         self.log.wait_for(after, wait_s)
         return self.log.read(after)
 
-    def base(self) -> Block:
+    def base(self) -> list[Block]:
         with self._lock:
-            return self.shard.export(0)
+            return [self.shard.export(0)]
 
     def seal(self, sealed_us: int = 0) -> Block:
         with self._lock:

@@ -130,7 +130,7 @@ def test_what_was_missed_in_a_pause_comes_as_one_block_from_the_leader(leaders: 
         assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
         assert reader.has(stood)
         with pytest.raises(BlockError, match="publishing is paused"):
-            reader.feed.base(0)
+            list(reader.feed.base(0))
         reader.feed.resume()
         reader.wait_for(leaders)
         assert reader.replica.stats().blocks_applied == before + 2

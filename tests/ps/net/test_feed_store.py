@@ -9,10 +9,12 @@ import pytest
 
 from tests.conditions import until
 from tests.ps.net.readers import WAIT_S, assert_equal, reading, stored_blocks
+from tests.ps.pieces import whole_base
 from trilith.base.errors import BlockGapError, ForeignBlockError, PsError
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_source import FallbackSource
 from trilith.ps.shard import Shard
+from trilith.ps.store.names import base_name
 from trilith.serving.replica.follower import Follower
 
 if TYPE_CHECKING:
@@ -121,17 +123,14 @@ def test_a_base_out_of_the_store_is_the_shard_itself(leaders: Leaders, seed: int
         leaders.save()
         if rng.random() < 0.4:
             leaders.compact()
-    stored = stored_blocks(leaders, with_state=True)
+    stored = stored_blocks(leaders)
     for number, shard in enumerate(leaders.shards):
         base = stored.base(number, 2)
         assert base is not None
         copy = Shard(leaders.specs[number])
-        copy.apply(base)
+        copy.apply(whole_base(base))
         assert copy.digest() == shard.digest()
         assert copy.cursor == shard.cursor
-        slim = stored_blocks(leaders).base(number, 2)
-        assert slim is not None
-        assert all(table.state.shape[1] == 0 for table in slim.tables.values())
         assert stored.base(number, 2, beyond=shard.cursor) is None
         assert stored.base(number, 3) is None
 
@@ -143,9 +142,7 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
     assert leader is not None
     [first, _] = leaders.routing_table.leaders
     assert first is not None
-    source = FallbackSource(
-        0, 2, leaders.connect(first, 2), stored_blocks(leaders, with_state=True)
-    )
+    source = FallbackSource(0, 2, leaders.connect(first, 2), stored_blocks(leaders))
     standby = Shard(leaders.specs[0])
     for step in range(12):
         leaders.learn(1)
@@ -160,7 +157,7 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
                     standby.apply(block)
             except (BlockGapError, ForeignBlockError):
                 standby = Shard(leaders.specs[0])
-                standby.apply(source.base())
+                standby.apply(whole_base(source.base()))
             except PsError as error:
                 print(error)
     leader.reachable = True
@@ -168,3 +165,18 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
         for block in blocks:
             standby.apply(block)
     assert standby.digest() == leader.shard.digest()
+
+
+def test_a_damaged_base_snapshot_is_replaced_midway_by_its_blocks(leaders: Leaders) -> None:
+    leaders.learn(5)
+    leaders.save()
+    leaders.compact()
+    name = base_name(0, leaders.save().shards[0].base)
+    data = bytearray(leaders.location.read(name))
+    data[len(data) // 2] ^= 1
+    leaders.location.write(name, [bytes(data)])
+    assert sum(piece.base for piece in stored_blocks(leaders).base(0, 2)) == 2
+    with reading(leaders) as reader:
+        reader.wait_for(leaders)
+        assert_equal(reader.replica, leaders)
+        assert reader.feed.status().counts.bases_from_leader == 0

@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 
 from tests.ps.net.served import DEADLINE_S, ConcurrentShard, remote, serve
+from tests.ps.pieces import whole_base
 from tests.ps.shards import SPEC, make, make_push
-from trilith.base.errors import BlockGapError, NotLeadingError
+from trilith.base.errors import BlockGapError, NotLeadingError, ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.messages import Push, RowGradients
@@ -36,7 +37,7 @@ def test_one_that_no_longer_leads_still_hands_out_its_blocks(
         handle.push(make_push(1, 10, 20))
     assert raised.value.requested == "push"
     assert [block.epoch for block in handle.read(Cursor(0, 0), 0.0)] == [1]
-    assert handle.base().epoch == 1
+    assert whole_base(handle.base()).epoch == 1
 
 
 def test_blocks_read_from_elsewhere_make_the_same_shard(
@@ -48,7 +49,7 @@ def test_blocks_read_from_elsewhere_make_the_same_shard(
     reader, from_base = make(), make()
     for block in handle.read(reader.cursor, 0.0):
         assert reader.apply(block)
-    assert from_base.apply(handle.base())
+    assert from_base.apply(whole_base(handle.base()))
     assert reader.digest() == from_base.digest() == held.shard.digest()
     assert handle.read(reader.cursor, 0.0) == []
     held.log = BlockLog()  # as after many more blocks
@@ -69,7 +70,7 @@ def test_a_block_larger_than_any_piece_arrives_whole() -> None:
         handle.push(Push((Span("p", 0, 1),), 0, rows={"factors": rows}))
         held.seal()
         reader = Shard(spec)
-        assert reader.apply(handle.base())
+        assert reader.apply(whole_base(handle.base()))
     assert reader.digest() == held.shard.digest()
 
 
@@ -86,3 +87,17 @@ def test_a_reader_that_waits_is_woken_by_the_next_block(
     reading.join(DEADLINE_S)
     assert [block.epoch for block in found] == [2]
     assert handle.read(Cursor(2, 0), 0.05) == []
+
+
+def test_a_base_snapshot_that_stalls_times_out(held, handle, monkeypatch) -> None:
+    released = threading.Event()
+
+    def stalling():
+        yield held.shard.export(0)
+        released.wait(DEADLINE_S)
+
+    monkeypatch.setattr(held, "base", stalling)
+    monkeypatch.setattr("trilith.ps.net.remote._BASE_STALL_S", 0.05)
+    with pytest.raises(ShardUnavailableError, match=r"no response within 0\.05 s"):
+        list(handle.base())
+    released.set()

@@ -19,6 +19,7 @@ from trilith.ps.store.names import manifest_name
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from trilith.ps.block.block import Block
@@ -44,10 +45,10 @@ class Wire:
         server.check(*self._of, "read")
         return [decode_block(encode_block(block)) for block in server.read(after, min(wait_s, 0.1))]
 
-    def base(self) -> Block:
+    def base(self) -> Iterator[Block]:
         server = self._server()
         server.check(*self._of, "base")
-        return decode_block(encode_block(server.base()))
+        return (decode_block(encode_block(piece)) for piece in server.base())
 
     def close(self) -> None:
         self._closed.set()

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.conditions import until
+from tests.ps.pieces import whole_base
 from tests.ps.server.servers import DEADLINE_S, World, caught_up, joined, push
 from tests.ps.shards import SPEC, make_push
 from trilith.base.errors import BlockGapError, PsError
@@ -97,7 +98,7 @@ def test_what_began_amid_an_epoch_does_not_lead_before_its_end(
     for _ in range(2):
         world.seal(leader)
     reader = Shard(SPEC)
-    assert reader.apply(leader.base())
+    assert reader.apply(whole_base(leader.base()))
     push(leader, 1, 0)
     has_begun, read = threading.Event(), leader.read
 
@@ -194,7 +195,7 @@ def test_a_base_between_promotion_and_the_first_epoch_leads_on(world: World) -> 
     world.lead(standby)
     push(standby, 1, 1)
     reader = Shard(SPEC)
-    assert reader.apply(standby.base())
+    assert reader.apply(whole_base(standby.base()))
     assert standby.read(reader.cursor, 0.0) == []
     world.seal(standby)
     for block in standby.read(reader.cursor, 0.0):
@@ -279,7 +280,7 @@ def test_pushes_beside_seals_reach_the_standby(
     while any(thread.is_alive() for thread in threads):
         world.seal(leader)
         late = Shard(SPEC)
-        assert late.apply(leader.base())
+        assert late.apply(whole_base(leader.base()))
     for thread in threads:
         thread.join()
     assert not faults

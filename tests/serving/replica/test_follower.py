@@ -56,9 +56,9 @@ class ListFeed:
             raise BlockGapError(shard, after_epoch + 1, later[0].epoch)
         return later[:2]
 
-    def base(self, shard: int) -> Block:
+    def base(self, shard: int) -> list[Block]:
         self._maybe_fail()
-        return self.bases[shard]
+        return [self.bases[shard]]
 
     def _maybe_fail(self) -> None:
         if self.broken is not None:

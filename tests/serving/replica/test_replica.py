@@ -118,7 +118,7 @@ def test_a_replica_is_ready_once_every_shard_and_dense_variable_arrived() -> Non
 
 def test_a_dense_variable_keeps_nothing_else_of_its_block_in_memory() -> None:
     r = replica(dense=["bias"])
-    for load in (r.apply, lambda base: r.reshard([base])):
+    for load in (r.apply, lambda base: r.reshard([[base]])):
         encoded = encode_block(block(1, {1: 1.0}, base=True, dense={"bias": 2.0}))
         received = np.frombuffer(encoded, dtype=np.uint8).copy()
         is_held = weakref.ref(received)

@@ -121,3 +121,21 @@ def test_a_process_starts_with_the_present_number_of_shards(leaders: Leaders) ->
     with running(leaders, FakeCoordinator(leaders)) as process:
         wait_for(process, leaders)
         assert_equal(process, leaders)
+
+
+def test_a_half_finished_changeover_can_return_to_the_old_shard_count(leaders: Leaders) -> None:
+    coordinator = FakeCoordinator(leaders)
+    with running(leaders, coordinator) as process:
+        wait_for(process, leaders)
+        leaders.reshard(3)
+        leaders.leaders[2].reachable = False
+        coordinator.desired = DesiredReplicaState(leaders.tell())
+        until(lambda: "cut off" in (process.hello().status.last_error or ""))
+        assert not process.replica.follows(2)
+        assert_equal(process, leaders)
+        leaders.reshard(2)
+        leaders.learn(2)
+        leaders.seal()
+        coordinator.desired = DesiredReplicaState(leaders.tell())
+        wait_for(process, leaders)
+        assert_equal(process, leaders)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.ps.net.leaders import Leaders
 from tests.ps.net.served import ConcurrentShard, remote, serve
+from tests.ps.pieces import whole_base
 from tests.ps.shards import SPEC, make_push
 from tests.ps.store.models import DENSE, TABLES, all_fids, push
 from tests.serving.learning import learn, make_specs
@@ -171,12 +172,12 @@ def test_a_shard_sends_selections_and_whole_blocks_side_by_side() -> None:
                 handle.read(block.follows, 0.0, Selection((("factors", (6,)),)))
             (part,) = handle.read(block.follows, 0.0, selection)
             (whole,) = handle.read(block.follows, 0.0)
-            base = handle.base(selection)
+            base = whole_base(handle.base(selection))
         finally:
             handle.close()
     assert encode_block(whole) == encode_block(block)
     assert encode_block(part) == encode_block(selection.of(block))
-    assert encode_block(base) == encode_block(selection.of(data.base()))
+    assert encode_block(base) == encode_block(selection.of(whole_base(data.base())))
 
 
 @pytest.mark.system
@@ -192,8 +193,10 @@ def test_a_replica_process_receives_no_optimizer_state(
     leaders = Leaders(tmp_path, 2, make_specs=specs, learn=learn)
     coordinator, received = FakeCoordinator(leaders), []
     process = make_process(leaders, coordinator, specs=specs)
-    apply = process.replica.apply
-    monkeypatch.setattr(process.replica, "apply", lambda one: received.append(one) or apply(one))
+    prepare = process.replica._prepare
+    monkeypatch.setattr(
+        process.replica, "_prepare", lambda one: received.append(one) or prepare(one)
+    )
     leaders.learn(2)
     leaders.seal()
     process.start()

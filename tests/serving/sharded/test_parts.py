@@ -113,7 +113,7 @@ def test_parts_have_each_row_once_also_from_a_base() -> None:
     fed = [apply(model.replica(part.buckets), model.blocks(1)) for part in parts]
     seeded = [model.replica(part.buckets) for part in parts]
     for replica in seeded:
-        replica.reshard(model.blocks(1, base=True), replica._published.shards.owner)
+        replica.reshard([[base] for base in model.blocks(1, base=True)])
     for replicas in (fed, seeded):
         rows = [replica.stats().rows for replica in replicas]
         assert sum(rows) == len(model.fids)

@@ -156,7 +156,7 @@ def result(run: LocalRun, progress: RunProgress) -> dict[str, Any]:
 def rows_of(run: LocalRun, table: str) -> list[TableDelta]:
     """The rows of a table, by shard."""
     leaders = run.coordinator.job.leaders.all()
-    return [led.instance.port.base().tables[table] for _, led in sorted(leaders.items())]  # type: ignore[attr-defined]
+    return [led.instance.port.export().tables[table] for _, led in sorted(leaders.items())]  # type: ignore[attr-defined]
 
 
 @contextmanager

@@ -1,0 +1,39 @@
+"""Represent a base snapshot as a stream of small blocks, so that no process holds a copy of it (ADR 0128).
+
+A reader starts with empty tables at every piece that has `base` set, and writes the rows of all pieces in order.
+It takes everything else from the last piece. A piece's arrays are valid only until the next piece is requested.
+A whole base snapshot is a stream of one piece.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.ps.block.block import Block, TableCounter
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.ps.block.block import TableDelta
+
+
+def first_piece(model: str, shard: int, rows: Mapping[str, int]) -> Block:
+    """Return the piece that starts a stream, and announces about how many rows each table will have."""
+    counters = {name: TableCounter(rows_admitted=count) for name, count in rows.items()}
+    return Block(model, shard, 0, 0, True, 0, 0, None, {}, {}, {}, {}, counters=counters)
+
+
+def announced_rows(first: Block) -> dict[str, int]:
+    """Return the row counts that a first piece announces, for which a reader can size its indexes."""
+    return {} if first.tables else {name: one.rows_admitted for name, one in first.counters.items()}
+
+
+def rows_piece(first: Block, tables: Mapping[str, TableDelta]) -> Block:
+    """Return a piece with rows and removals for the stream that starts with `first`."""
+    return replace(first, base=False, tables=tables, counters={})
+
+
+def last_piece(header: Block) -> Block:
+    """Return the piece that ends a stream, given the header of the base snapshot."""
+    return replace(header, base=False)

@@ -1,0 +1,17 @@
+"""A plain reference for readers of base snapshots in pieces."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+from trilith.ps.store.rows import newest
+
+
+def whole_base(pieces):
+    """Return the whole base snapshot that a stream of pieces describes."""
+    for piece in pieces:
+        if piece.base:
+            parts = {}
+        for name, rows in piece.tables.items():
+            parts.setdefault(name, []).append(deepcopy(rows))
+    tables = {name: replace(newest(one), removed=one[0].removed[:0]) for name, one in parts.items()}
+    return replace(piece, base=True, tables=tables)
