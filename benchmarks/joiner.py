@@ -1,13 +1,27 @@
 """Measure the joiner's throughput in memory and on disk, and the memory of pending impressions.
 
-Each request shows eight impressions with 30 features. One impression in ten gets an action.
+Each request shows eight impressions with 30 features. One impression in ten gets an action. benchmarks.streams
+reports these results. Long label windows have their own command, which needs 20 GB in the current directory:
+
+    python -m benchmarks.joiner [--quick] [--statistics] [--json FILE]
+
+It joins 100,000 impressions per second of event time, 50 per request, with default settings. Half of the
+requests get a click, whose delay is log-uniform between 1 s and the window.
+The window holds 2 million impressions (short_*) or 100 million (long_*).
+
+*_event_us: CPU time per event, once the window is full. long_vs_short is their ratio.
+*_peak_mb: Peak resident memory of the process, including a restart.
+*_restart_us, *_disk_bytes: CPU time of that restart, and disk space, per waiting impression.
 """
 
 from __future__ import annotations
 
+import resource
 import tempfile
 import threading
 import time
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,12 +29,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from benchmarks.harness import median, notify, rss_bytes, seconds
+from benchmarks.harness import finish, median, notify, parse_options, rss_bytes, seconds
 from trilith.base.clock import SystemClock
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.stream.events import EventChunk
+from trilith.model.packed import pack
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -30,6 +45,7 @@ if TYPE_CHECKING:
 
 _ROWS, _PER_REQUEST, _PER_ACTION = 8_192, 8, 10
 _STEP_US = 100
+_SLATE, _PER_CLICK, _SERVED_US = 50, 100, 10
 SPEC = JoinSpec(
     (
         LabelSpec("click", "click", 60_000_000),
@@ -171,3 +187,88 @@ def joining(*, quick: bool, metrics: Figures) -> None:
     metrics["joiner_events_per_s"] = median([_in_memory(chunks) for _ in range(rounds)])
     notify("joining with a store, all columns on disk")
     metrics["joiner_spilled_events_per_s"] = median([spilled(chunks) for _ in range(rounds)])
+
+
+def _served(numbers: np.ndarray, times_us: np.ndarray, **more: object) -> pa.RecordBatch:
+    requests = pa.array(numbers // _SLATE).cast(pa.string())
+    keys = {"request_id": requests, "item": numbers % 2_000, "event_ts_us": times_us}
+    return pa.record_batch({**keys, **more})
+
+
+def _disk_bytes(folder: str) -> int:
+    """Return the size of the files that this process has open in a folder, including deleted ones."""
+    sizes = {}
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if link.readlink().is_relative_to(folder):
+                sizes[link.readlink()] = link.stat().st_size
+    return sum(sizes.values())
+
+
+def full_window(waiting: int, measured: int, *, has_statistics: bool) -> Figures:
+    """Fill a window with `waiting` impressions, join `measured` more, and restart. Needs its own process."""
+    window_us, rng = waiting * _SERVED_US, np.random.default_rng(0)
+    features: dict[str, object] = {
+        name: rng.integers(0, 5_000, _ROWS) for name in ("user", "device", "brand")
+    }
+    tallied = frozenset({"item", *features}) if has_statistics else None
+    if has_statistics:
+        features["statistics"] = pack(rng.poisson(0.3, (_ROWS, 80)).astype(np.float32))
+
+    def shown(number: int) -> pa.RecordBatch:
+        at = np.arange(number * _ROWS, (number + 1) * _ROWS)
+        return _served(at, at // _SLATE * _SLATE * _SERVED_US, **features)
+
+    def clicked(number: int) -> pa.RecordBatch:
+        now = np.arange(number * _ROWS, (number + 1) * _ROWS, _PER_CLICK)
+        delays_us = 1e6 * (window_us / 1e6) ** rng.random(len(now))
+        at = np.abs(now - (delays_us / _SERVED_US).astype(np.int64)) % (now + 1)
+        return _served(at, now * _SERVED_US, action=["click"] * len(now))
+
+    spec = JoinSpec((LabelSpec("click", "click", window_us),), tallied=tallied)
+    with tempfile.TemporaryDirectory(dir=Path.cwd()) as folder:
+        sources = _Made(None, shown, 1 << 30), _Made(None, clicked, 1 << 30)
+        plan = JoinPlan(spec, *sources, _Nowhere(), Path(folder), lateness_us=0)
+        with JoinerProcess(plan) as process:
+            counts, marks = process.counts, []
+            for examples in (measured // 2, measured // 2 + measured):
+                while counts.examples < examples:
+                    process.advance()
+                marks.append((time.process_time(), counts.impressions + counts.actions))
+            process.commit()
+            disk_bytes = _disk_bytes(folder)
+        del process
+        began_s = time.process_time()
+        with JoinerProcess(plan) as process:
+            restart_s = time.process_time() - began_s
+            assert process.waiting == counts.waiting >= waiting  # noqa: S101
+    spent_s, events = np.diff(marks, axis=0)[0]
+    return {
+        "event_us": 1e6 * spent_s / events,
+        "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
+        "restart_us": 1e6 * restart_s / waiting,
+        "disk_bytes": disk_bytes / waiting,
+    }
+
+
+def main() -> None:
+    """Compare a long label window with a short one."""
+    options = parse_options(
+        __doc__, statistics="add 80 statistics and count-only records; needs 40 GB"
+    )
+    figures: Figures = {}
+    million = 20_000 if options.quick else 1_000_000
+    for name, waiting in (("short", 2 * million), ("long", 100 * million)):
+        notify(f"{waiting:,} waiting impressions")
+        with ProcessPoolExecutor(1) as pool:
+            found = pool.submit(
+                full_window, waiting, 8 * million, has_statistics="statistics" in options.flags
+            ).result()
+        notify(", ".join(f"{figure} {value:.2f}" for figure, value in found.items()))
+        figures |= {f"{name}_{figure}": value for figure, value in found.items()}
+    figures["long_vs_short"] = figures["long_event_us"] / figures["short_event_us"]
+    finish(options, figures)
+
+
+if __name__ == "__main__":
+    main()

@@ -62,6 +62,14 @@ def where(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names).filter(chosen)
 
 
+def without_views(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns."""
+    for at, kind in enumerate(batch.schema.types):
+        if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
+            batch = batch.set_column(at, batch.schema.names[at], plain(batch.column(at)))
+    return batch
+
+
 def one_batch(table: pa.Table) -> pa.RecordBatch:
     """Combine a table's rows into a single record batch."""
     batches = table.combine_chunks().to_batches()

@@ -1,7 +1,8 @@
-"""The joiner's in-memory table, with one entry for each pair of request and item.
+"""The joiner's table, with one entry for each pair of request and item.
 
 An entry holds an impression, its actions, and its due time: the event time at which it is next processed.
-Finished entries stay until space is needed, and then all entries are renumbered.
+Finished entries stay until space is needed, and then all entries are renumbered. A table at its memory
+limit then also parks its older entries on disk, and recalls each when it is looked up or due.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.joiner.parked import ROW
 from trilith.ingest.kernels.joining import (
     BLOCK_BITS,
     NEVER,
     choose_actions,
     count_actions,
-    count_due,
     entries_of,
     link,
     set_due,
@@ -23,16 +24,28 @@ from trilith.ingest.kernels.joining import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
     import numpy.typing as npt
 
     from trilith.base.arrays import F64, I32, I64, U8, U32, U64, Int
+    from trilith.ingest.joiner.parked import ParkedRows
 
 # The `shown_us` of a key whose impression has not arrived.
 NOT_SHOWN = int(np.iinfo(np.int64).min)
 WAITING, WRITTEN, ENDED = 0, 1, 2
+# The phase of a parked row that holds an action of the entry with its key.
+_ACTION = 3
+_FIELDS = ROW.names or ()
 _FEWEST = 1 << 14
+# The memory per entry, with its share of the index and of the temporary arrays for renumbering.
+_ENTRY_BYTES = 100
+# The range of the limit on entries in memory, whose numbers are int32.
+_LOWEST_LIMIT, _HIGHEST_LIMIT = 1 << 18, 1 << 30
+_PARKED_AT_ONCE = 1 << 17
+# A request with more entries stays in memory, because each lookup would read all of them.
+_LARGEST_REQUEST = 1 << 14
 
 
 class ChosenActions(NamedTuple):
@@ -54,10 +67,17 @@ class JoinEntries:
     phase: WAITING until the example is written, WRITTEN while late labels can still correct it, then ENDED.
     reported: A bit mask of the labels for which a corrected example was written.
     tallied: A bit mask of the labels that were already counted for statistics.
+    serial: The entry's rank in the order of arrival, which parking does not change.
     """
 
-    def __init__(self) -> None:
-        self.used = 0
+    def __init__(self, parked: ParkedRows | None = None, memory_bytes: int = 0) -> None:
+        """Create an empty table. With `parked`, it uses about `memory_bytes` at most."""
+        self._parked = parked
+        self._limit = min(max(memory_bytes // _ENTRY_BYTES, _LOWEST_LIMIT), _HIGHEST_LIMIT)
+        # The number of entries at which space is reclaimed. Only recalling due entries can exceed it.
+        self._size = _FEWEST
+        self.used = self._created = 0
+        self.serial: I64 = np.empty(_FEWEST, np.int64)
         self.low: U64 = np.empty(_FEWEST, np.uint64)
         self.high: U64 = np.empty(_FEWEST, np.uint64)
         self.shown_us: I64 = np.empty(_FEWEST, np.int64)
@@ -76,14 +96,23 @@ class JoinEntries:
     def actions(self) -> int:
         return self._actions.used
 
+    @property
+    def n_bytes(self) -> int:
+        return self._size * _ENTRY_BYTES
+
     def reserve(self, n: int) -> None:
         """Reserve space so that the next n new keys do not renumber the entries."""
-        if self.used + n > len(self.low):
+        if self.used + n > self._size:
             self._make_room(n)
 
     def find(self, keys: U64) -> I32:
         """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
+        for rows in self._parked.take(keys) if self._parked else ():
+            self._recall(rows)
+        return self._find_in_memory(keys)
+
+    def _find_in_memory(self, keys: U64) -> I32:
         found = np.empty(len(keys), np.int32)
         begin = self.used
         self.used = int(entries_of(self._slots, self.low, self.high, begin, keys, found))
@@ -93,7 +122,13 @@ class JoinEntries:
         self.reported[new] = self.tallied[new] = 0
         self.phase[new] = WAITING
         self._heads[new] = -1
+        self.serial[new] = self._created + np.arange(self.used - begin)
+        self._created += self.used - begin
         return found
+
+    def by_arrival(self, entries: I32) -> I32:
+        """Return the distinct entries in the order of their arrival."""
+        return entries[np.unique(self.serial[entries], return_index=True)[1]]
 
     def first_of_each(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet."""
@@ -115,15 +150,36 @@ class JoinEntries:
 
     def reach_us(self, until_us: int, most: int) -> int:
         """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
-        if count_due(self.due_us, self._bounds_us, self.used, until_us) <= most:
-            return until_us
-        return int(np.partition(self.due_us[: self.used], most)[most])
+        while self._recall_due(until_us := self._reach_in_memory_us(until_us, most)):
+            pass
+        return until_us
+
+    def _reach_in_memory_us(self, until_us: int, most: int) -> int:
+        # The earliest few blocks give a bound that rules out most other blocks.
+        for count in (2 + (most >> BLOCK_BITS), None):
+            blocks = np.flatnonzero(self._bounds_us <= until_us)
+            starts = blocks[np.argsort(self._bounds_us[blocks])[:count], None] << BLOCK_BITS
+            if len(starts) << BLOCK_BITS > most:
+                entries = starts + np.arange(1 << BLOCK_BITS)
+                if len(due_us := self.due_us[entries[entries < self.used]]) > most:
+                    until_us = min(until_us, int(np.partition(due_us, most)[most]))
+        return until_us
 
     def take_due(self, until_us: int) -> I32:
-        """Return the entries that are due by `until_us`, and clear their due times."""
+        """Return the entries that are due by `until_us`, in the order of arrival, and clear their due times."""
+        while self._recall_due(until_us):
+            pass
         found = np.empty(self.used, np.int32)
         n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, found))
-        return found[:n].copy()
+        return self.by_arrival(found[:n])
+
+    def take_due_in_parts(self, until_us: int) -> Iterator[I32]:
+        """Yield the result of take_due() in parts of bounded size. Each part may renumber the entries."""
+        reach_us = None
+        while reach_us != until_us:
+            self.reserve(0)
+            reach_us = self.reach_us(until_us, _FEWEST)
+            yield self.take_due(reach_us)
 
     def has_actions(self, entries: I32) -> npt.NDArray[np.bool_]:
         """Return a bool[n] mask of the (request, item) entries that have received a user action."""
@@ -153,23 +209,71 @@ class JoinEntries:
         )
         return chosen
 
+    def _recall_due(self, until_us: int) -> bool:
+        rows = self._parked.take_due(until_us, _FEWEST) if self._parked else None
+        if rows is not None:
+            self._recall(rows)
+        return rows is not None
+
+    def _recall(self, rows: np.ndarray) -> None:
+        """Add parked entries and their actions to memory, without renumbering the other entries."""
+        is_action = rows["phase"] == _ACTION
+        own, acted = rows.compress(~is_action), rows.compress(is_action)
+        if self.used + len(own) > len(self.low):
+            self._rebuild(np.arange(self.used, dtype=np.int32), self.used + len(own))
+        found = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
+        # Each entry precedes its actions, so the new entries are in the order of their rows.
+        for name in _FIELDS:
+            getattr(self, name)[self.used - len(own) : self.used] = own[name]
+        self.set_due(found[~is_action], own["due_us"].copy())
+        values = acted["serial"].view(np.float64)
+        self.add_actions(found[is_action], acted["places"], values, acted["shown_us"])
+
+    def _park(self, parked: ParkedRows, entries: I32) -> None:
+        """Move entries and their actions to disk. Their places in memory count as finished."""
+        requests = self.high[entries].astype(np.uint16)
+        is_small = np.bincount(requests)[requests] <= _LARGEST_REQUEST
+        entries = entries[is_small & (self.due_us[entries] >= parked.taken_us)]
+        actions = self._actions
+        own = np.flatnonzero(np.isin(actions.owners[: actions.used], entries))
+        owners = np.concatenate([entries, actions.owners[own]], dtype=np.int64)
+        rows = np.empty(len(owners), ROW)
+        for name in _FIELDS:
+            rows[name] = getattr(self, name)[owners]
+        acted = rows[len(entries) :]
+        acted["phase"], acted["places"] = _ACTION, actions.labels[own]
+        acted["shown_us"] = actions.times_us[own]
+        acted["serial"] = actions.values[own].view(np.int64)
+        parked.add(rows)
+        self.phase[entries] = ENDED
+
     def _make_room(self, wanted: int) -> None:
-        """Drop finished joins from the table, and grow the arrays if that frees too little space."""
+        """Drop finished joins from the table. If that frees too little space, grow it or park entries."""
         live = np.flatnonzero(self.phase[: self.used] != ENDED).astype(np.int32)
-        size = len(self.low)
+        if self._parked and 3 * (len(live) + wanted) > 2 * self._limit:
+            # The newest entries stay, because most actions follow their impression closely.
+            older = live[: -self._limit // 4]
+            for at in range(0, len(older), _PARKED_AT_ONCE):
+                self._park(self._parked, older[at : at + _PARKED_AT_ONCE])
+            live, self._size = live[self.phase[live] != ENDED], self._limit
         # Leave a third of the space free, which amortizes the renumbering.
-        while 3 * (len(live) + wanted) > 2 * size:
-            size += size // 2
+        while 3 * (len(live) + wanted) > 2 * self._size:
+            larger = self._size + self._size // 2
+            is_limited = self._parked and self._size < self._limit < larger
+            self._size = self._limit if is_limited else larger
+        self._rebuild(live, self._size)
+
+    def _rebuild(self, live: I32, wanted: int) -> None:
+        """Keep only these entries, with space for `wanted` in total, and some more for recalled ones."""
+        size = wanted + wanted // 8
         number = np.full(self.used, -1, np.int32)
         number[live] = np.arange(len(live), dtype=np.int32)
-        for name in ("low", "high", "shown_us", "due_us", "segments", "places"):
-            setattr(self, name, _kept(getattr(self, name), live, size))
-        for name in ("reported", "tallied", "phase"):
+        for name in _FIELDS:
             setattr(self, name, _kept(getattr(self, name), live, size))
         self._heads = np.full(size, -1, np.int32)
         self.used = len(live)
         n_slots = len(self._slots)
-        while n_slots < 3 * size // 2:
+        while n_slots < 3 * wanted // 2:
             n_slots *= 2
         self._slots = np.full(n_slots, -1, np.int32)
         keys = np.stack([self.low[: self.used], self.high[: self.used]], axis=1)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.arrow import arrow_array, where
+from trilith.ingest.arrow import arrow_array, where, without_views
 from trilith.ingest.joiner.entries import (
     ENDED,
     NOT_SHOWN,
@@ -48,6 +48,8 @@ from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST, NEVER
 from trilith.model.arrow import nulls
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import pyarrow as pa
 
     from trilith.base.arrays import I32, I64, U64, Bool
@@ -85,23 +87,25 @@ class Joiner:
         part: int = 0,
         parts: int = 1,
         spill: Spill | None = None,
+        new_table: Callable[[], JoinEntries] = JoinEntries,
     ) -> None:
         """Create joiner `part` of `parts`, each with a share of the requests.
 
         segments: Stores the waiting impressions. spill: Opens files for the keys of finished impressions.
+        new_table: Creates the table of impressions, and that of candidates.
         """
         self.spec = spec
         self.counts = JoinCounts()
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
-        self._entries = JoinEntries()
+        self._entries, self._candidates = new_table(), new_table()
         self._written = WrittenKeys(spec.remember_us, spill)
         # The first half of the key of an unused item; the second half for an unused request.
         self._unused = WrittenKeys(spec.close_us + spec.remember_us)
         self._takes_unused = all(label.action != UNUSED for label in spec.labels)
         self._takes_reports = all(label.action != REPORT for label in spec.labels)
-        self._held = HeldCandidates(spec, self.segments)
+        self._held = HeldCandidates(spec, self.segments, self._candidates)
         # The impressions that the current step has stored.
         self._stored: list[tuple[NewImpressions, pa.RecordBatch]] = []
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
@@ -126,7 +130,7 @@ class Joiner:
         latest_us: Records with a later event time are unusable.
         """
         self._latest_us, self._stored = latest_us, []
-        arrived = [] if impressions is None else self._read(impressions)
+        arrived = [] if impressions is None else self._read(without_views(impressions))
         reports = None if actions is None else self._read_reports(actions)
         if reports is not None:
             arrived += self._held.impressions(self._held.report(reports))
@@ -148,7 +152,7 @@ class Joiner:
         examples, written = self._write_due()
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
-            examples += self._correct(np.unique(np.concatenate([touched, *written])))
+            examples += self._correct(self._entries.by_arrival(np.concatenate([touched, *written])))
         if self.counts.candidates or self.counts.reports:
             unreported, unmatched = self._held.expire(self.watermark_us)
             self.counts.reports_missing += int((~self._unused.contains_ever(unreported)).sum())
@@ -182,7 +186,7 @@ class Joiner:
         self.segments.restore(shown.segment, int(np.count_nonzero(~ended) + held.sum()))
 
     def restore_acted(self, acted: NewActions) -> None:
-        """Restore saved actions. Call this after all impressions are restored."""
+        """Restore saved actions, and which were counted or written. Call this after restoring all impressions."""
         self._record_unused(acted.where(acted.labels >= UNUSED_ITEM))
         reports = acted.where(acted.labels == REPORTED)
         if len(reports.keys):
@@ -192,23 +196,26 @@ class Joiner:
         entries = self._entries.find(acted.keys)
         open_still = self._entries.phase[entries] != ENDED
         self._link(entries[open_still], acted.where(open_still))
+        table, entries = self._entries, np.unique(entries[open_still])
+        if self.spec.tallied is not None:
+            self._new_actions(entries)
+        if self.spec.policy == "fake_negatives":
+            entries = entries[table.phase[entries] == WRITTEN]
+            found = self._choose(entries, self.spec.longest_us).found
+            table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
 
     def restore_reported(self) -> None:
-        """Recompute which actions were counted, written or expired. Call this after restore_acted()."""
+        """Drop the actions and reports that had expired. Call this after restore_acted()."""
         table = self._entries
         self._held.expire(self.watermark_us)
-        if self.spec.tallied is not None:
-            self._new_actions(np.flatnonzero(table.phase[: table.used] != ENDED).astype(np.int32))
-        due = table.take_due(self.watermark_us)
-        is_shown = table.shown_us[due] != NOT_SHOWN
-        table.phase[due[~is_shown]] = ENDED
-        table.set_due(due[is_shown], np.full(np.count_nonzero(is_shown), self.watermark_us))
-        if self.spec.policy == "fake_negatives":
-            entries = np.flatnonzero(table.phase[: table.used] == WRITTEN).astype(np.int32)
-            entries = entries[table.has_actions(entries)]
-            if len(entries):
-                found = self._choose(entries, self.spec.longest_us).found
-                table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
+        for due in table.take_due_in_parts(self.watermark_us):
+            is_shown = table.shown_us[due] != NOT_SHOWN
+            table.phase[due[~is_shown]] = ENDED
+            table.set_due(due[is_shown], np.full(np.count_nonzero(is_shown), self.watermark_us))
+
+    def evict(self, memory_bytes: int) -> None:
+        """Evict the columns that do not fit into `memory_bytes` beside the tables. All must have been saved."""
+        self.segments.forget(memory_bytes - self._entries.n_bytes - self._candidates.n_bytes)
 
     @property
     def oldest_us(self) -> int:
@@ -358,7 +365,7 @@ class Joiner:
             shape = (len(new), len(self.spec.labels))
             nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
             counters.append(counters_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
-        entries = np.unique(touched)
+        entries = table.by_arrival(touched)
         entries = entries[~self._is_unused(entries)]
         return counters + self._outcomes(*self._new_actions(entries))
 

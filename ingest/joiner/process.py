@@ -21,9 +21,11 @@ from trilith.base.clock import SystemClock
 from trilith.base.contexts import Closing
 from trilith.ingest.arrow import concatenated, where
 from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner.entries import JoinEntries
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
+from trilith.ingest.joiner.parked import ParkedRows
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, REPORTED
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
@@ -279,7 +281,7 @@ class JoinerProcess(Closing):
         self._state, self._changes = state, Changes()
         self._unsaved = self._unwritten_bytes = 0
         self._first_open = joiner.segments.newest
-        joiner.segments.forget(self._plan.memory_bytes)
+        joiner.evict(self._plan.memory_bytes)
         self._committed_s = self._clock.monotonic_s()
         if self._committed_s >= self._kept_s + _KEEP_EVERY_S:
             self._keep()
@@ -335,24 +337,30 @@ class JoinerProcess(Closing):
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
         # Shared sources pass on only this joiner's records.
         share = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
-        joiner = restored(plan.spec, state, self._store, *share)
+        joiner = restored(plan.spec, state, self._store, *share, plan.memory_bytes)
         return with_era(state, plan.spec, joiner.segments.newest), joiner
 
 
-def restored(spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int) -> Joiner:
+def restored(
+    spec: JoinSpec, state: JoinState, store: JoinStore, part: int, parts: int, memory_bytes: int = 0
+) -> Joiner:
     """Rebuild a joiner from its saved state. New label windows do not affect examples already written."""
-    joiner = Joiner(spec, Segments(store.payload), part=part, parts=parts, spill=store.scratch_file)
+
+    def table() -> JoinEntries:
+        parked = ParkedRows(store.scratch_database(), spec.close_us + spec.remember_us)
+        return JoinEntries(parked, memory_bytes // 2)
+
+    segments, spill = Segments(read=store.payload), store.scratch_file
+    joiner = Joiner(spec, segments, part=part, parts=parts, spill=spill, new_table=table)
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
-    acted = []
-    for number, shown, actions in store.segments():
-        # The eras that the segment lived through. It was created in the first.
-        eras = [era for era in state.eras if era.covers(number)]
+    for shown in store.segments():
+        eras = [era for era in state.eras if era.covers(shown.segment)]
         written = np.logical_or.reduce([era.written(shown.shown_us) for era in eras])
         ended = np.logical_or.reduce([era.ended(shown.shown_us) for era in eras])
         joiner.restore_shown(shown, written, ended)
-        acted.append(_renumbered(actions, eras[0].labels, spec))
-    for actions in acted:
-        joiner.restore_acted(actions)
+    for number, actions in store.actions():
+        created = next(era for era in state.eras if era.covers(number))
+        joiner.restore_acted(_renumbered(actions, created.labels, spec))
     joiner.restore_reported()
     return joiner
 

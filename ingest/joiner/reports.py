@@ -17,7 +17,7 @@ from trilith.model.arrow import without
 from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I64, U64
+    from trilith.base.arrays import I32, I64, U64
     from trilith.ingest.joiner.records import NewActions, NewImpressions
     from trilith.ingest.joiner.segments import Segments
     from trilith.ingest.joiner.spec import JoinSpec
@@ -34,9 +34,9 @@ class HeldCandidates:
     but still waits for its candidate.
     """
 
-    def __init__(self, spec: JoinSpec, segments: Segments) -> None:
+    def __init__(self, spec: JoinSpec, segments: Segments, table: JoinEntries) -> None:
         self._spec, self._segments = spec, segments
-        self._table = JoinEntries()
+        self._table = table
 
     def unseen(self, keys: U64) -> I64:
         """Return the indices of the candidates' keys that are not duplicates."""
@@ -58,9 +58,10 @@ class HeldCandidates:
     def report(self, reports: NewActions) -> U64:
         """Record reported items, and return the keys of those that are held. An item's first report counts."""
         table = self._table
-        entries, first = np.unique(table.find(reports.keys), return_index=True)
-        is_new = table.reported[entries] == 0
-        entries, first = entries[is_new], first[is_new]
+        entries = table.find(reports.keys)
+        first = np.unique(table.serial[entries], return_index=True)[1]
+        first = first[table.reported[entries[first]] == 0]
+        entries = entries[first]
         table.reported[entries] = reports.values[first] + 1
         alone = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
         table.shown_us[entries[alone]], table.phase[entries[alone]] = NOT_SHOWN, WAITING
@@ -86,8 +87,12 @@ class HeldCandidates:
 
     def expire(self, watermark_us: int) -> tuple[U64, int]:
         """Drop old entries. Return the hashes of the unreported requests, and the number of unmatched reports."""
+        parts = self._table.take_due_in_parts(watermark_us)
+        unreported, unmatched = zip(*(self._drop(due, watermark_us) for due in parts), strict=True)
+        return np.concatenate(unreported), len(np.unique(np.concatenate(unmatched)))
+
+    def _drop(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
         table = self._table
-        due = table.take_due(watermark_us)
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
         table.phase[due], table.phase[unmatched] = ENDED, WRITTEN
@@ -96,4 +101,4 @@ class HeldCandidates:
         is_item = table.low[held] != table.high[held]
         self._segments.release(table.segments[held[is_item]])
         unreported = held[~is_item & (table.reported[held] == 0)]
-        return table.high[unreported], len(np.unique(table.high[unmatched]))
+        return table.high[unreported], table.high[unmatched]

@@ -39,9 +39,13 @@ class _Segment:
 class Segments:
     """Impression rows, addressed by segment number and row index. Not thread-safe."""
 
-    def __init__(self, load: Callable[[int], pa.RecordBatch] | None = None) -> None:
-        """Create an empty store. `load` reads an evicted segment back from disk, given its number."""
-        self._load = load
+    def __init__(
+        self,
+        load: Callable[[int], pa.RecordBatch] | None = None,
+        read: Callable[[int, I32], pa.RecordBatch] | None = None,
+    ) -> None:
+        """Create an empty store. `load` brings an evicted segment back, or `read` reads only some of its rows."""
+        self._load, self._read = load, read
         self._segments: dict[int, _Segment] = {}
         # The numbers of the segments in memory.
         self._loaded: set[int] = set()
@@ -80,21 +84,23 @@ class Segments:
     def take(self, segments: I32, places: I32) -> pa.RecordBatch:
         """Return the stored impression rows in the requested order. Columns that a segment lacks are null."""
         if segments[0] == segments[-1] and (segments == segments[0]).all():
-            return _taken(self.whole(int(segments[0])), places)
+            return self._rows(int(segments[0]), places)
         order = np.argsort(segments, kind="stable")
         numbers, starts = np.unique(segments[order], return_index=True)
         parts = np.split(places[order], starts[1:])
         taken = concatenated(
-            [
-                _taken(self.whole(number), part)
-                for number, part in zip(numbers.tolist(), parts, strict=True)
-            ]
+            [self._rows(number, part) for number, part in zip(numbers.tolist(), parts, strict=True)]
         )
         if (order[1:] > order[:-1]).all():
             return taken
         back = np.empty_like(order)
         back[order] = np.arange(len(order))
         return taken.take(arrow_array(back))
+
+    def _rows(self, number: int, places: I32) -> pa.RecordBatch:
+        if self._read is not None and number not in self._loaded:
+            return self._read(number, places)
+        return _taken(self.whole(number), places)
 
     def release(self, segments: I32) -> None:
         """Mark rows as no longer needed, given each row's segment number. Unneeded segments are dropped."""

@@ -2,7 +2,8 @@
 
 Events are stored in groups (segments) under three key prefixes: impression columns ("p", Arrow IPC), their
 keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and many pieces are
-merged when it is full. Other keys hold the JoinState ("s") and the latest examples ("x").
+merged when it is full. A piece of columns is cut into slices, whose keys end with their range of rows, so that
+a late action reads little. Other keys hold the JoinState ("s") and the latest examples ("x").
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from __future__ import annotations
 import fcntl
 import struct
 import tempfile
-from contextlib import closing, contextmanager
+from bisect import bisect_left
+from contextlib import closing
 from dataclasses import asdict, dataclass, field
-from itertools import takewhile
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
+from typing import IO, TYPE_CHECKING, Any, Self
 
-import lmdb
 import msgpack
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import concatenated, one_batch
+from trilith.ingest.arrow import arrow_array, concatenated, in_parts, without_views
 from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner.database import Database, keys_between
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
@@ -32,10 +33,10 @@ from trilith.ingest.joiner.records import (
 from trilith.ingest.joiner.spec import REQUEST
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.base.arrays import I64, Bool
+    from trilith.base.arrays import I32, I64, Bool
     from trilith.ingest.joiner.joiner import Joined
     from trilith.ps.stream import Positions
 
@@ -46,8 +47,6 @@ _REPORT_COUNTS = ("candidates", "reports", "reports_missing", "reports_unmatched
 _READABLE = (2, _VERSION, _WITH_REPORTS)
 # Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
 _HELD_US = AFTER_ALL - BEFORE_ALL
-# LMDB maps its file into memory. The map grows with the data, since address space may be limited.
-_FIRST_MAP_BYTES = 64 << 20
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
 _DATA = "data.mdb"
 _PLACE = struct.Struct(">II")
@@ -57,8 +56,11 @@ _ACTION = np.dtype(
     [("low", "<u8"), ("high", "<u8"), ("time_us", "<i8"), ("value", "<f8"), ("label", "u1")]
 )
 _COMPRESSED = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+_ONE_THREAD = pa.ipc.IpcReadOptions(use_threads=False)
 # A full segment with more pieces is saved again as one.
-_MOST_PIECES = 4
+_MOST_PIECES = 5
+_SLICE_BYTES = 256 << 10
+_PIECE_KEY_BYTES = 1 + _PLACE.size
 # Expired keys and actions are deleted once in this many commits, because finding them visits every segment.
 _TIDY_EVERY = 64
 
@@ -141,14 +143,6 @@ class JoinState:
         )
 
 
-class SavedSegment(NamedTuple):
-    """A group of joiner events loaded from disk: impressions, and the actions that arrived with them."""
-
-    number: int
-    shown: NewImpressions
-    acted: NewActions
-
-
 class Changes:
     """The joiner's state changes and new examples since the last commit."""
 
@@ -189,104 +183,96 @@ class JoinStore:
         data = folder / _DATA
         # The wall-clock time of the last commit, or AFTER_ALL if there was none.
         self.written_us = data.stat().st_mtime_ns // 1_000 if data.exists() else AFTER_ALL
-        # This process holds the folder's lock, so LMDB needs no lock of its own.
         try:
-            self._environment: Any = lmdb.open(
-                str(folder), map_size=_FIRST_MAP_BYTES, lock=False, readahead=False
-            )
-        except lmdb.Error as error:
+            self._database = Database(data)
+        except JoinStoreError:
             self._lock.close()
-            raise self._unreadable(error) from error
+            raise
+        self._scratch: list[Database] = []
         # The latest event time among each segment's keys, and among its actions.
         self._newest_us: dict[tuple[bytes, int], int] = {}
         self._part = 0
 
     def close(self) -> None:
         """Close the store and release the folder's lock."""
-        self._environment.close()
+        for database in (self._database, *self._scratch):
+            database.close()
         self._lock.close()
 
     def scratch_file(self) -> IO[bytes]:
         """Open a file on the store's disk that is deleted when it is closed. Raises OSError."""
         return tempfile.TemporaryFile(dir=self._folder, buffering=0)
 
-    @contextmanager
-    def _reading(self) -> Iterator[Any]:
-        try:
-            with self._environment.begin() as transaction:
-                yield transaction
-        except (lmdb.Error, pa.ArrowInvalid) as error:
-            raise self._unreadable(error) from error
-
-    def _unmappable(self) -> JoinStoreError:
-        return JoinStoreError(
-            f"{self._folder} does not fit into the address space of this process; its data is intact. Raise the "
-            "limit (ulimit -v, or LimitAS of systemd), then start the joiner again"
-        )
-
-    def _unreadable(self, error: Exception) -> JoinStoreError:
-        if isinstance(error, lmdb.MemoryError):
-            return self._unmappable()
-        return JoinStoreError(
-            f"{self._folder} cannot be read: {error}. Check its disk; if the data is lost, join into a "
-            "new stream of examples"
-        )
+    def scratch_database(self) -> Database:
+        """Open an empty database that is deleted when the store is closed. Raises JoinStoreError."""
+        file = self._folder / f"scratch-{len(self._scratch)}.mdb"
+        self._scratch.append(Database(file, is_temporary=True))
+        return self._scratch[-1]
 
     def state(self) -> JoinState | None:
         """Return the state as of the last commit, or None if there was no commit."""
-        with self._reading() as transaction:
+        with self._database.reading() as transaction:
             data = transaction.get(_STATE)
         return None if data is None else JoinState.decode(data)
 
     def examples(self) -> pa.RecordBatch | None:
         """Return the examples of the last commit, or None if they are known to have reached the sinks."""
-        with self._reading() as transaction:
+        with self._database.reading() as transaction:
             data = transaction.get(_EXAMPLES)
         return None if data is None else _decoded(data)
 
     def settle(self) -> None:
         """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
-        self._write(lambda transaction: transaction.delete(_EXAMPLES))
+        self._database.write(lambda transaction: transaction.delete(_EXAMPLES))
 
-    def payload(self, segment: int) -> pa.RecordBatch:
-        """Load the columns of a segment's impressions."""
-        with self._reading() as transaction:
-            return concatenated(
-                [_decoded(data) for data in _pieces(transaction, _PAYLOAD, segment)]
-            )
+    def payload(self, segment: int, places: I32) -> pa.RecordBatch:
+        """Load the columns of the impressions at these places of a segment, in this order."""
+        wanted, begin, end, parts = np.sort(places), 0, 0, []
+        with self._database.reading() as transaction:
+            for key in _piece_keys(transaction, _PAYLOAD, segment):
+                # Earlier releases saved whole pieces, whose keys have no range of rows.
+                rows = _decoded(transaction.get(key)) if len(key) == _PIECE_KEY_BYTES else None
+                count = _PLACE.unpack_from(key, _PIECE_KEY_BYTES)[1] if rows is None else len(rows)
+                first, end = end, bisect_left(wanted, begin + count)
+                if first < end:
+                    rows = _decoded(transaction.get(key)) if rows is None else without_views(rows)
+                    own = wanted[first:end] - begin
+                    is_all = len(own) == count and np.array_equal(own, np.arange(count))
+                    parts.append(rows if is_all else rows.take(arrow_array(own)))
+                if end == len(wanted):
+                    break
+                begin += count
+        if np.array_equal(wanted, places):
+            return concatenated(parts)
+        return concatenated(parts).take(arrow_array(wanted.searchsorted(places)))
 
-    def segments(self) -> Iterator[SavedSegment]:
-        """Yield the saved groups (segments) of impressions and actions, oldest first."""
-        with self._reading() as transaction:
+    def segments(self) -> Iterator[NewImpressions]:
+        """Yield the impressions of each saved segment, oldest first. A segment of only actions has none."""
+        for number, shown in self._saved(_KEYS, _KEY):
+            is_held = shown["shown_us"] > AFTER_ALL
+            shown_us = shown["shown_us"] - is_held * _HELD_US
+            self._record(_KEYS, number, shown_us)
+            keys = np.stack([shown["low"], shown["high"]], axis=1)
+            yield NewImpressions(number, keys, shown_us, is_held)
+
+    def actions(self) -> Iterator[tuple[int, NewActions]]:
+        """Yield the number of each saved segment with the actions that arrived with it, oldest first."""
+        for number, acted in self._saved(_ACTIONS, _ACTION):
+            self._record(_ACTIONS, number, acted["time_us"])
+            keys = np.stack([acted["low"], acted["high"]], axis=1)
+            yield number, NewActions(keys, acted["label"], acted["value"], acted["time_us"])
+
+    def _saved(self, kind: bytes, dtype: np.dtype[Any]) -> Iterator[tuple[int, np.ndarray]]:
+        with self._database.reading() as transaction:
             numbers = {
                 _number(key)
-                for kind in (_KEYS, _ACTIONS)
-                for key in _keys(transaction, _key(kind, 0, 0), _key(kind, _LAST, _LAST))
+                for each in (_KEYS, _ACTIONS)
+                for key in keys_between(transaction, _key(each, 0, 0), _key(each, _LAST, _LAST))
             }
-            for number in sorted(numbers):
-                shown, acted = (
-                    np.frombuffer(b"".join(_pieces(transaction, kind, number)), dtype)
-                    for kind, dtype in ((_KEYS, _KEY), (_ACTIONS, _ACTION))
-                )
-                is_held = shown["shown_us"] > AFTER_ALL
-                shown_us = shown["shown_us"] - is_held * _HELD_US
-                self._record(_KEYS, number, shown_us)
-                self._record(_ACTIONS, number, acted["time_us"])
-                yield SavedSegment(
-                    number,
-                    NewImpressions(
-                        number,
-                        np.stack([shown["low"], shown["high"]], axis=1),
-                        shown_us,
-                        is_held,
-                    ),
-                    NewActions(
-                        np.stack([acted["low"], acted["high"]], axis=1),
-                        acted["label"].copy(),
-                        acted["value"].copy(),
-                        acted["time_us"].copy(),
-                    ),
-                )
+        for number in sorted(numbers):
+            with self._database.reading() as transaction:
+                data = b"".join(_pieces(transaction, kind, number))
+            yield number, np.frombuffer(data, dtype)
 
     def commit(
         self,
@@ -332,36 +318,10 @@ class JoinStore:
                 transaction.delete(_EXAMPLES)
             transaction.put(_STATE, state.encode())
 
-        self._write(save)
+        self._database.write(save)
         if is_tidying:
             for place in self._older(oldest_us, newest):
                 del self._newest_us[place]
-            # Remap the file to release the pages that were read, which count toward resident memory.
-            self._write(lambda _: None, remap=True)
-
-    def _write(self, change: Callable[[Any], object], *, remap: bool = False) -> None:
-        """Apply a change in one durable transaction, or not at all. Raises JoinStoreError.
-
-        change: takes the transaction. It is called again if the map was too small.
-        """
-        try:
-            if remap:
-                self._environment.set_mapsize(self._environment.info()["map_size"])
-            while True:
-                try:
-                    with self._environment.begin(write=True) as transaction:
-                        change(transaction)
-                except lmdb.MapFullError:
-                    self._environment.set_mapsize(2 * self._environment.info()["map_size"])
-                else:
-                    return
-        except lmdb.MemoryError as error:
-            raise self._unmappable() from error
-        except lmdb.Error as error:
-            raise JoinStoreError(
-                f"{self._folder} cannot be written: {error}; free space on its disk, then restart the "
-                "joiner, which resumes from its last commit"
-            ) from error
 
     def _save_payload(self, transaction: Any, changes: Changes, full: dict[int, Any]) -> None:
         by_segment: dict[int, list[pa.RecordBatch]] = {}
@@ -370,19 +330,18 @@ class JoinStore:
         merged = {
             number
             for number in full.keys() - set(changes.gone)
-            if len(_piece_keys(transaction, _PAYLOAD, number)) > _MOST_PIECES
+            if len(_piece_keys(transaction, _KEYS, number)) > _MOST_PIECES
         }
         for number in merged:
             _delete(transaction, _PAYLOAD, number)
-            transaction.put(_key(_PAYLOAD, number, 0), _compressed(full[number]))
+            _put_payload(transaction, number, 0, full[number])
             for kind in (_KEYS, _ACTIONS):
                 parts = _pieces(transaction, kind, number)
                 if len(parts) > 1:
                     _delete(transaction, kind, number)
                     transaction.put(_key(kind, number, 0), b"".join(parts))
         for number in by_segment.keys() - merged - set(changes.gone):
-            piece = _compressed(concatenated(by_segment[number]))
-            transaction.put(_key(_PAYLOAD, number, self._part), piece)
+            _put_payload(transaction, number, self._part, concatenated(by_segment[number]))
 
     def _add(self, transaction: Any, kind: bytes, segment: int, data: bytes) -> None:
         key = _key(kind, segment, self._part)
@@ -418,15 +377,16 @@ def _number(key: bytes) -> int:
     return int(_PLACE.unpack_from(key, 1)[0])
 
 
-def _keys(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
-    cursor = transaction.cursor()
-    if not cursor.set_range(first):
-        return []
-    return list(takewhile(last.__ge__, cursor.iternext(keys=True, values=False)))
+def _put_payload(transaction: Any, segment: int, part: int, rows: pa.RecordBatch) -> None:
+    begin = 0
+    for own in in_parts(rows, _SLICE_BYTES):
+        key = _key(_PAYLOAD, segment, part) + _PLACE.pack(begin, len(own))
+        transaction.put(key, _compressed(own))
+        begin += len(own)
 
 
 def _piece_keys(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
-    return _keys(transaction, _key(kind, segment, 0), _key(kind, segment, _LAST))
+    return keys_between(transaction, _key(kind, segment, 0), _key(kind, segment, _LAST))
 
 
 def _pieces(transaction: Any, kind: bytes, segment: int) -> list[bytes]:
@@ -458,5 +418,5 @@ def _compressed(rows: pa.RecordBatch) -> memoryview:
 
 
 def _decoded(data: bytes) -> pa.RecordBatch:
-    with pa.ipc.open_stream(pa.py_buffer(data)) as reader:
-        return one_batch(reader.read_all())
+    with pa.ipc.open_stream(pa.py_buffer(data), options=_ONE_THREAD) as reader:
+        return reader.read_next_batch()

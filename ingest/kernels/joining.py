@@ -91,18 +91,6 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
 
 
 @kernel
-def count_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int) -> np.int64:
-    """Count the pending impression-action joins whose deadline is at or before `until_us`."""
-    n = np.int64(0)
-    for block in range(bounds_us.shape[0]):
-        if bounds_us[block] <= until_us:
-            begin = np.int64(block) << BLOCK_BITS
-            for entry in range(begin, min(np.int64(used), begin + (1 << BLOCK_BITS))):
-                n += due_us[entry] <= until_us
-    return n
-
-
-@kernel
 def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
     """Count the user actions, such as clicks, that are stored for the given join entries."""
     n = np.int64(0)

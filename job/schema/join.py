@@ -157,8 +157,8 @@ class JoinSection(PydanticSection):
         default=0.1,
     )
     memory: Size = key(
-        "Memory budget for the columns of impressions that await their labels; the rest are read from "
-        "disk when due. Each impression also takes about 100 bytes.",
+        "Memory budget for the impressions that await their labels; the rest wait on disk. Each request "
+        "on disk also takes about 10 bytes of memory.",
         "2GiB",
         default=256 << 20,
     )

@@ -12,7 +12,7 @@ import pytest
 from tests.ingest.joiner.reference import examples_in, expected
 from tests.ingest.joiner.streams import ListSink, streams
 from tests.ingest.joiner.test_process import SPECS, plan_for, run
-from trilith.ingest.joiner import store
+from trilith.ingest.joiner import database, store
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,7 +51,7 @@ opened.close()
 def test_the_map_grows_in_the_middle_of_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "_FIRST_MAP_BYTES", 1 << 13)
+    monkeypatch.setattr(database, "_FIRST_MAP_BYTES", 1 << 13)
     sink = ListSink()
     run(plan_for(tmp_path, 1, SPECS[0], sink))
     assert examples_in(SPECS[0], sink.batches) == expected(SPECS[0], *streams(1))
@@ -63,7 +63,7 @@ def test_a_state_with_a_map_of_a_terabyte_opens_in_little_address_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Earlier releases recorded this size in the file.
-    monkeypatch.setattr(store, "_FIRST_MAP_BYTES", 1 << 40)
+    monkeypatch.setattr(database, "_FIRST_MAP_BYTES", 1 << 40)
     with closing(store.JoinStore(tmp_path)) as old:
         state = store.JoinState(sequence=1)
         old.commit(state, store.Changes(), None, newest=0, full=(), oldest_us=0)

@@ -1,0 +1,95 @@
+"""An LMDB file in the joiner's folder, with a map that grows and errors that say what to do."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import lmdb
+import pyarrow as pa
+
+from trilith.ingest.errors import JoinStoreError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+T = TypeVar("T")
+
+# LMDB maps its file into memory. The map grows with the data, since address space may be limited.
+_FIRST_MAP_BYTES = 64 << 20
+
+
+class Database:
+    """A database for one transaction at a time, in a locked folder. Its methods raise JoinStoreError."""
+
+    def __init__(self, file: Path, *, is_temporary: bool = False) -> None:
+        """Open or create the file. A temporary file starts empty, is never synced, and ends with the process."""
+        self._folder, self._transactions = file.parent, 0
+        # A transaction of a temporary file reads from hundreds of places.
+        self._remap_every = 1 if is_temporary else 128
+        size = _FIRST_MAP_BYTES // (64 if is_temporary else 1)
+        with self._explained(is_writing=is_temporary):
+            if is_temporary:
+                file.unlink(missing_ok=True)
+            self._environment: Any = lmdb.open(
+                str(file), size, subdir=False, lock=False, readahead=False, sync=not is_temporary
+            )
+            if is_temporary:
+                file.unlink()
+
+    def close(self) -> None:
+        self._environment.close()
+
+    @contextmanager
+    def reading(self) -> Iterator[Any]:
+        """Begin a read-only transaction."""
+        with self._explained(is_writing=False), self._begin(write=False) as transaction:
+            yield transaction
+
+    def write(self, change: Callable[[Any], T]) -> T:
+        """Apply a change in one transaction, or not at all, and return its result.
+
+        change: takes the transaction. It is called again if the map was too small.
+        """
+        with self._explained(is_writing=True):
+            while True:
+                try:
+                    with self._begin(write=True) as transaction:
+                        return change(transaction)
+                except lmdb.MapFullError:
+                    self._environment.set_mapsize(2 * self._environment.info()["map_size"])
+
+    def _begin(self, *, write: bool) -> Any:
+        self._transactions += 1
+        if self._transactions % self._remap_every == 0:
+            # Remap the file to release the pages that were read, which count toward resident memory.
+            self._environment.set_mapsize(self._environment.info()["map_size"])
+        return self._environment.begin(write=write)
+
+    @contextmanager
+    def _explained(self, *, is_writing: bool) -> Iterator[None]:
+        try:
+            yield
+        except lmdb.MemoryError as error:
+            raise JoinStoreError(
+                f"{self._folder} does not fit into the address space of this process; its data is intact. "
+                "Raise the limit (ulimit -v, or LimitAS of systemd), then start the joiner again"
+            ) from error
+        except (lmdb.Error, pa.ArrowInvalid, OSError) as error:
+            raise JoinStoreError(
+                f"{self._folder} cannot be written: {error}; free space on its disk, then restart the "
+                "joiner, which resumes from its last commit"
+                if is_writing
+                else f"{self._folder} cannot be read: {error}. Check its disk; if the data is lost, join "
+                "into a new stream of examples"
+            ) from error
+
+
+def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
+    """Return the keys from `first` to `last`, inclusive."""
+    cursor = transaction.cursor()
+    if not cursor.set_range(first):
+        return []
+    return list(takewhile(last.__ge__, cursor.iternext(keys=True, values=False)))

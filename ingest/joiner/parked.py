@@ -1,0 +1,138 @@
+"""The entries of a join table that do not fit into memory, in a temporary database (ADR 0131).
+
+Due times are rounded down to ticks. One value holds the rows of one request and tick, and the database orders
+the values by tick. Memory holds a sorted 64-bit address for each value: the high bits of the request's hash,
+then the low bits of the tick. Rows with equal addresses share a value, so a collision changes no result.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ingest.joiner.database import keys_between
+from trilith.ingest.joiner.records import BEFORE_ALL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.arrays import I64, U64
+    from trilith.ingest.joiner.database import Database
+
+# See JoinEntries for the fields.
+ROW = np.dtype(
+    [("low", "u8"), ("high", "u8"), ("shown_us", "i8"), ("due_us", "i8"), ("serial", "i8")]  # noqa: RUF005
+    + [("segments", "i4"), ("places", "i4"), ("reported", "u4"), ("tallied", "u4"), ("phase", "u1")]
+)
+_TICK_BITS, _HASH_BITS = 20, 44
+_TICK_MASK = (1 << _TICK_BITS) - 1
+_TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
+# These limits bound temporary memory.
+_VALUES_AT_ONCE, _ADDRESSES_AT_ONCE = 256, 1 << 20
+
+
+class ParkedRows:
+    """Arrays of ROW on disk, which are taken back by key or by due time. Not thread-safe."""
+
+    def __init__(self, database: Database, longest_wait_us: int) -> None:
+        self._database = database
+        self._tick_us = max(longest_wait_us // _TICKS_PER_WAIT, _SHORTEST_TICK_US)
+        self._ticks: I64 = np.empty(0, np.int64)
+        # New addresses gather in a short array, because merging them into the long one moves all of it.
+        self._recent: U64 = np.empty(0, np.uint64)
+        self._older: U64 = np.empty(0, np.uint64)
+        # The end of the latest tick that was taken. Parking rows that are due earlier would be in vain.
+        self.taken_us = BEFORE_ALL
+
+    def add(self, rows: np.ndarray) -> None:
+        """Store rows. Those with the same key and due time keep their order."""
+        _merge(self._recent, self._database.write(partial(self._put, rows)))
+        self._ticks = np.union1d(self._ticks, rows["due_us"] // self._tick_us)
+        if 16 * len(self._recent) > len(self._older):
+            self._drop_old_addresses()
+            _merge(self._older, self._recent)
+            self._recent = np.empty(0, np.uint64)
+
+    def take(self, keys: U64) -> Iterator[np.ndarray]:
+        """Remove and yield the rows with these keys, uint64[n, 2]."""
+        if not len(self._ticks):
+            return
+        lasts, found = np.unique(keys[:, 1] | _TICK_MASK), []
+        for run in (self._recent, self._older):
+            ends = np.searchsorted(run, lasts, "right")
+            counts = ends - np.searchsorted(run, lasts ^ _TICK_MASK)
+            found.append(run[np.repeat(ends - counts.cumsum(), counts) + np.arange(counts.sum())])
+        names, wanted = np.sort(_names(np.concatenate(found))), np.sort(keys[:, 0])
+        for at in range(0, len(names), _VALUES_AT_ONCE):
+            yield self._database.write(partial(self._pop, names[at : at + _VALUES_AT_ONCE], wanted))
+
+    def take_due(self, until_us: int, enough: int) -> np.ndarray | None:
+        """Remove the earliest ticks until they give `enough` rows. Return None if none begins by `until_us`."""
+        due = int(np.searchsorted(self._ticks, until_us // self._tick_us, "right"))
+
+        def pop(transaction: Any) -> tuple[int, bytearray]:
+            count, data = 0, bytearray()
+            while count < due and len(data) < enough * ROW.itemsize:
+                first = (int(self._ticks[count]) & _TICK_MASK) << _HASH_BITS
+                last = first + (1 << _HASH_BITS) - 1
+                for name in keys_between(transaction, first.to_bytes(8), last.to_bytes(8)):
+                    data += transaction.pop(name)
+                count += 1
+            return count, data
+
+        if not due:
+            return None
+        count, data = self._database.write(pop)
+        self.taken_us = (int(self._ticks[count - 1]) + 1) * self._tick_us
+        self._ticks = self._ticks[count:]
+        return np.frombuffer(data, ROW)
+
+    def _put(self, rows: np.ndarray, transaction: Any) -> U64:
+        """Append rows to their values, and return the addresses of these values."""
+        ticks = (rows["due_us"] // self._tick_us & _TICK_MASK).astype(np.uint64)
+        addresses: U64 = rows["high"] & ~np.uint64(_TICK_MASK) | ticks
+        order = np.argsort(_names(addresses), kind="stable")
+        names, starts = np.unique(_names(addresses[order]), return_index=True)
+        data = rows.take(order).tobytes()
+        bounds = pairwise([*(starts * ROW.itemsize).tolist(), len(data)])
+        for name, (begin, end) in zip(_as_bytes(names), bounds, strict=True):
+            transaction.put(name, transaction.get(name, b"") + data[begin:end])
+        return addresses[order[starts]]
+
+    def _pop(self, names: U64, wanted: U64, transaction: Any) -> np.ndarray:
+        values = [transaction.pop(name) or b"" for name in _as_bytes(names)]
+        rows = np.frombuffer(b"".join(values), ROW)
+        is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
+        self._put(rows.compress(~is_wanted), transaction)
+        return rows.compress(is_wanted)
+
+    def _drop_old_addresses(self) -> None:
+        """Drop repeated addresses and those of past ticks, without copying the array."""
+        is_parked, size = np.zeros(_TICK_MASK + 1, np.bool_), 0
+        is_parked[self._ticks & _TICK_MASK] = True
+        for at in range(0, len(self._older), _ADDRESSES_AT_ONCE):
+            part = self._older[at : at + _ADDRESSES_AT_ONCE]
+            part = part[is_parked[part & _TICK_MASK] & np.append(part[1:] != part[:-1], [True])]
+            self._older[size : size + len(part)] = part
+            size += len(part)
+        self._older.resize(size, refcheck=False)
+
+
+def _merge(run: U64, more: U64) -> None:
+    """Add values to a sorted array that has no views, in place. The stable sort merges runs in linear time."""
+    size = len(run)
+    run.resize(size + len(more), refcheck=False)
+    run[size:] = np.sort(more)
+    run.sort(kind="stable")
+
+
+def _names(addresses: U64) -> U64:
+    """Return the database keys of addresses, in which the tick comes first."""
+    return addresses << np.uint64(_HASH_BITS) | addresses >> np.uint64(_TICK_BITS)
+
+
+def _as_bytes(names: U64) -> list[Any]:
+    return list(names.astype(">u8").view("V8").tolist())
